@@ -93,7 +93,6 @@ class EntryDefinition(Generic[T]):
         audit: bool = True,
     ) -> None:
         self.name = name
-        self.key_template = key
         self.ttl = _seconds(ttl)
         self.stale = _seconds(stale)
         self.jitter = jitter

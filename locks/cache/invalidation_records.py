@@ -48,15 +48,10 @@ def insert_statement(keys: str, delay: str, source: str = "") -> str:
     """Return SQL that records invalidations, alone or as a part of another statement.
 
     :param keys: SQL for a ``text[]`` of keys
-    :param delay: SQL for the number of seconds that :func:`repair_delay` returns
+    :param delay: SQL for the seconds of ``CACHE_REPAIR_DELAY``
     :param source: SQL name of a relation with one row, or with none to record nothing
     """
     return _INSERT.format(keys=keys, delay=delay, source=source and f"{source} CROSS JOIN ")
-
-
-def repair_delay() -> float:
-    """Return the seconds after which a new record becomes due."""
-    return conf.CACHE_REPAIR_DELAY
 
 
 _RECORD = insert_statement("%s", "%s")
@@ -65,7 +60,7 @@ _RECORD = insert_statement("%s", "%s")
 def record(keys: Sequence[str]) -> None:
     """Record that these keys must be invalidated. One statement."""
     with sql_cursor(connections[database_alias()]) as cursor:
-        cursor.execute(_RECORD, [repair_delay(), list(keys)])
+        cursor.execute(_RECORD, [conf.CACHE_REPAIR_DELAY, list(keys)])
 
 
 def apply_due() -> int:
@@ -124,7 +119,7 @@ class Pending:
     @property
     def is_late(self) -> bool:
         """Whether a record has waited so long that the cache, or every dispatcher, must be down."""
-        return self.oldest > repair_delay() + LATE
+        return self.oldest > conf.CACHE_REPAIR_DELAY + LATE
 
 
 _PENDING = """

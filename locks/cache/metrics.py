@@ -4,26 +4,13 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping
 
 from locks.cache import counters
-from locks.cache.errors import CacheUnavailable
 from locks.cache.server import CacheServer
 
 
-def totals() -> dict[str, dict[str, int]]:
-    """For each entry, every counter of ``cache/counters.py``, summed over all processes.
-
-    Includes what this process has not sent yet. The counters start again at zero when the
-    cache loses its data. While the cache does not answer, they are those of this process
-    alone. For the number of waiting invalidations see
-    :func:`locks.cache.invalidation_records.pending`.
-    """
-    try:
-        return shared_totals()
-    except CacheUnavailable:
-        return process_totals()
-
-
 def shared_totals() -> dict[str, dict[str, int]]:
-    """Return the same as :func:`totals`, without falling back to this process's counts.
+    """Return every counter of ``cache/counters.py`` for each entry, summed over all processes.
+
+    The sums include what this process has not sent yet, and restart when the cache loses its data.
 
     :raises CacheUnavailable: the cache server didn't respond
     """

@@ -11,7 +11,7 @@ from locks.leases.lease_state import MIN_TTL, LeaseState
 from locks.leases.retry import retry_once
 from sekali.reporting import GuardedLogger
 
-log = GuardedLogger("locks.leases.lease")  # a project's ``LOGGING`` may refer to this name
+log = GuardedLogger(__name__)
 
 #: Seconds between two tries of a waiter while the server hands over to another.
 _SWITCH_PAUSE = 0.1

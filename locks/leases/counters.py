@@ -5,7 +5,6 @@ costs no round trip, and a killed process loses only its last counts. The Postgr
 does not store counters: there they stay in the process.
 """
 
-from collections import Counter
 from typing import Literal
 
 from locks.unsent_counts import UnsentCounts
@@ -23,22 +22,8 @@ Name = Literal[
     "stale_write",  # fenced updates that changed no row, as after a newer holder's write
 ]
 
-_unsent: UnsentCounts[str] = UnsentCounts()
+unsent: UnsentCounts[str] = UnsentCounts()
 
 
 def add(name: Name, amount: int = 1) -> None:
-    _unsent.add({name: amount})
-
-
-def take() -> Counter[str]:
-    """Remove and return the unsent counts. Call :func:`give_back` if sending them fails."""
-    return _unsent.take()
-
-
-def give_back(taken: Counter[str]) -> None:
-    _unsent.add(taken)
-
-
-def unsent() -> dict[str, int]:
-    """Return the counts that this process has not sent yet, without removing them."""
-    return _unsent.read()
+    unsent.add({name: amount})

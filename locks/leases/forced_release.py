@@ -1,7 +1,6 @@
 """Lets an operator release a lease that another process holds."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import Any
 
 from locks.leases.backends.interface import Backend, HeldLease, Release
@@ -18,19 +17,9 @@ leases_on = lazy.function("locks.leases.held_leases:leases_on")
 Guard = Callable[[HeldLease], str | None]
 
 
-@dataclass(frozen=True)
-class ForcedRelease:
-    """A completed forced release: the lease, and the arguments of :func:`force_release`."""
-
-    lease: HeldLease
-    by: str
-    reason: str
-    user_id: Any
-    from_command: bool
-
-
 _guards: list[Guard] = []
-_recorders: list[Callable[[ForcedRelease], None]] = []
+#: Writes the audit entry. Set by ``operations``, which ``locks`` must not import.
+record: Callable[[HeldLease, str, Any, str], None] | None = None
 
 
 class LeaseInUse(LeaseError):
@@ -42,15 +31,6 @@ def register_guard(guard: Guard) -> Guard:
     if guard not in _guards:
         _guards.append(guard)
     return guard
-
-
-def register_recorder(record: Callable[[ForcedRelease], None]) -> None:
-    """Call ``record`` after every forced release.
-
-    This is how ``operations``, which ``locks`` must not import, writes its audit log.
-    """
-    if record not in _recorders:
-        _recorders.append(record)
 
 
 def objection_to_release(lease: HeldLease) -> str | None:
@@ -99,9 +79,9 @@ def force_release(
         "lease_released_by_force",
         extra={**event, "host": lease.host, "pid": lease.pid, "age": round(lease.age)},
     )
-    for record in _recorders:
+    if record:
         try:
-            record(ForcedRelease(lease, by, reason, user_id, from_command))
+            record(lease, f"command line: {by}" if from_command else by, user_id, reason)
         except Exception as error:  # noqa: BLE001  (the release can't be undone)
             log.error("forced_release_not_audited", extra={**event, "error": str(error)})
     return lease

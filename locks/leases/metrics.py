@@ -15,5 +15,5 @@ def totals(backend: Backend | str | None = None) -> dict[str, int]:
     lease server loses its data. Raises :class:`locks.LeaseUnavailable`.
     """
     summed = Counter(retry_once(backend_for(backend).counts))
-    summed.update(counters.unsent())
+    summed.update(counters.unsent.read())
     return dict(summed)

@@ -8,6 +8,7 @@ from django.contrib import admin, messages
 from django.db.models import QuerySet
 from django.http import HttpRequest
 
+from operations.admin.confirmation import author_of
 from operations.admin.plain_number import WholeNumber
 from operations.admin.read_only import ReadOnlyAdmin
 from operations.models import ApiToken
@@ -82,6 +83,6 @@ class ApiTokenAdmin(ReadOnlyAdmin):
 
 
 def _record(request: HttpRequest, action: str, token: ApiToken) -> None:
-    author = audit.Author(request.user.get_username(), request.user.pk)
+    author = author_of(request)
     # Record ids instead of names, because personal data cannot be erased from the audit log.
     audit.record(author, action, f"token:{token.pk}", reason=f"It belongs to user {token.user_id}.")

@@ -34,7 +34,7 @@ def run_time(operation: Operation, last: Attempt | None) -> str:
 
 
 def queue_of(call: Call) -> str:
-    """Return the call's queue, or "" if release 0.5 erased it together with the arguments."""
+    """Return the call's queue, or "" if it was stored only with the erased arguments."""
     return "" if call.is_erased and not call.operation.queue else queues.of(call.operation)
 
 

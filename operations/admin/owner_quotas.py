@@ -7,6 +7,7 @@ from django.contrib import admin
 from django.contrib.auth import get_user_model
 from django.http import HttpRequest
 
+from operations.admin.confirmation import author_of
 from operations.admin.late_form import LateForm
 from operations.admin.plain_number import WholeNumber
 from operations.admin.read_only import ListAdmin, SearchForm
@@ -58,9 +59,8 @@ class OwnerQuotaAdmin(ListAdmin):
         return ("owner", "kind") if obj else ()
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
-        author = audit.Author(request.user.get_username(), request.user.pk)
         audit.record(
-            author,
+            author_of(request),
             "quota.change",
             f"user:{obj.owner_id} {obj.kind}",
             reason=form.cleaned_data["reason"],

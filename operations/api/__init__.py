@@ -20,8 +20,7 @@ _HOMES = {
 
 
 def __getattr__(name: str) -> Any:
-    # Import the exports lazily, to avoid a cycle. Older settings name classes in this package, so
-    # ``rest_framework.views`` imports the package while it is still loading.
+    # Import the exports lazily, because the system checks load this package in every project.
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(_HOMES[name]), name)

@@ -1,6 +1,6 @@
 """How the OpenAPI document describes a ``SubmitView``."""
 
-from typing import Any, Protocol, cast
+from typing import Any
 
 from drf_spectacular.extensions import OpenApiSerializerFieldExtension
 from drf_spectacular.openapi import AutoSchema
@@ -10,7 +10,6 @@ from drf_spectacular.utils import OpenApiResponse
 
 from operations.api.operation_representation import OperationRepresentation
 from operations.api.preconditions import ExpectedVersion
-from operations.definitions import Kind
 from operations.definitions.batch import BatchSignature
 from operations.definitions.own_serializers import ParameterField
 from operations.definitions.serializer_fields import shape_of
@@ -25,37 +24,23 @@ _PARAMETERS = (
 )
 
 
-class _SubmitsOneKind(Protocol):
-    """The attributes of a ``SubmitView`` that are needed to generate its OpenAPI schema."""
-
-    has_version: bool
-
-    def get_kind(self) -> Kind: ...
-
-    def serializer_of_kind(self) -> Any: ...
-
-
 class SubmitSchema(AutoSchema):
     """Describes a ``SubmitView``. Its serializer gives the request, and the responses are fixed."""
 
-    @property
-    def _submits(self) -> _SubmitsOneKind:
-        return cast("_SubmitsOneKind", self.view)
-
     def get_tags(self) -> list[str]:
-        return [celery_kinds.task_name(self._submits.get_kind().name).partition(".")[0]]
+        return [celery_kinds.task_name(self.view.get_kind().name).partition(".")[0]]
 
     def get_override_parameters(self) -> Any:
         has_own_key = sum("get_idempotency_key" in vars(cls) for cls in type(self.view).__mro__) > 1
         parameters = list(_PARAMETERS) if has_own_key else [IDEMPOTENCY_KEY, *_PARAMETERS]
-        return [*parameters, IF_MATCH] if self._submits.has_version else parameters
+        return [*parameters, IF_MATCH] if self.view.has_version else parameters
 
     def get_request_serializer(self) -> Any:
-        kind = self._submits.get_kind()
+        kind = self.view.get_kind()
         if isinstance(kind.signature, BatchSignature) and kind.signature.item_fields is not None:
             item = ParameterSchema(ParameterField(kind.signature.item))  # type: ignore[no-untyped-call]
             return {"application/json": item.map_serializer_field(self, "request")}
-        serializer = self._submits.serializer_of_kind()
+        serializer = self.view.serializer_of_kind()
         # Leave URL parameters out of the body. Find them in the URL pattern, because DRF's path has
         # {id} for a parameter named pk.
         in_url: set[Any] = {
@@ -63,18 +48,18 @@ class SubmitSchema(AutoSchema):
             for name in shape_of(serializer).fields
             if f"<{name}>" in self.path_regex or f":{name}>" in self.path_regex
         }
-        if not (in_url or self._submits.has_version):
+        if not (in_url or self.view.has_version):
             return serializer
 
         def get_fields(made: Any) -> dict[str, Any]:
             fields = {n: f for n, f in serializer.get_fields(made).items() if n not in in_url}
-            return fields | (ExpectedVersion().get_fields() if self._submits.has_version else {})
+            return fields | (ExpectedVersion().get_fields() if self.view.has_version else {})
 
-        name = serializer.__name__ + ("WithVersion" if self._submits.has_version else "Body")
+        name = serializer.__name__ + ("WithVersion" if self.view.has_version else "Body")
         return type(name, (serializer,), {"__doc__": serializer.__doc__, "get_fields": get_fields})
 
     def get_response_serializers(self) -> Any:
-        may_change = (412,) if self._submits.has_version else ()
+        may_change = (412,) if self.view.has_version else ()
         return {
             202: OpenApiResponse(
                 OperationRepresentation, description="Accepted, or a replay that is still open."

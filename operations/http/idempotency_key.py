@@ -12,7 +12,6 @@ from operations.errors import InvalidKey
 from operations.http.problem import ApiProblem
 from operations.observability import logs
 
-# or to ``operations.api``.
 log = logs.get_logger(__name__)
 
 HEADER = "HTTP_IDEMPOTENCY_KEY"

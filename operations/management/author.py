@@ -47,7 +47,12 @@ def author_of(username: str | None) -> Author:
     """
     if username is None:
         return Author(f"command line: {login_name()}")
-    user = find_user(username)
-    if user is None:
-        raise CommandError(f"There is no user {username!r}.")
+    user = user_named(username)
     return Author(user.get_username(), user.pk)
+
+
+def user_named(username: str) -> Any:
+    """Return the user with this name, or raise ``CommandError``."""
+    if (user := find_user(username)) is None:
+        raise CommandError(f"There is no user {username!r}.")
+    return user

@@ -15,10 +15,11 @@ import json
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from locks.cache.invalidation_records import insert_statement, repair_delay
+from locks.cache.invalidation_records import insert_statement
 from operations.formats.choices import INTERRUPTED, Outcome
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.ending.ending_types import Failure
+from sekali.conf import conf
 
 #: A condition: the worker still holds its claim. ``claimed_by`` is compared because PostgreSQL may
 #: hand out an epoch again after a crash; see :func:`operations.store.claiming.claims.claim`.
@@ -226,7 +227,7 @@ def invalidation_parameters(keys: Sequence[str]) -> dict[str, Any]:
     """Return the parameters of ``INVALIDATE``."""
     if not keys:
         return {"invalidates": False, "invalidated": None, "repair_delay": None}
-    return {"invalidates": True, "invalidated": list(keys), "repair_delay": repair_delay()}
+    return {"invalidates": True, "invalidated": list(keys), "repair_delay": conf.CACHE_REPAIR_DELAY}
 
 
 #: Inserts an ``Attempt`` for each row of ``freed``, which must return id, kind, epoch, state,

@@ -20,7 +20,7 @@ SpareServers = Callable[..., ValkeyServer]
 @pytest.fixture(autouse=True)
 def _no_unsent_counts() -> None:
     """Counts of earlier tests would add requests, or make one so long that it arrives in parts."""
-    counters.take()
+    counters.unsent.take()
     cache_counters._unsent.take()
 
 

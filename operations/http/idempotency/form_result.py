@@ -69,7 +69,7 @@ class FormResult:
     #: The CSRF token of the page that has sent the form.
     token: str = ""
     #: The names in a ``TemplateResponse``'s context, each with whether its value was None. This is
-    #: None without a context, and "unknown" in a row of 0.12.0.
+    #: None without a context, and "unknown" if the names were not stored.
     context: dict[str, bool] | str | None = None
 
     @classmethod

@@ -96,7 +96,7 @@ class FormRequest(PlainRequest):
     _sent: SentForm
     _has_stored = False
     _click: Click | None = None
-    #: The first click's row and its decrypted result. A row of 0.11.0 has no encrypted result.
+    #: The first click's row and its decrypted result. An unencrypted row has no result.
     _found: tuple[StoredResponse, FormResult | None] | None = None
 
     def respond(self, dispatch: Callable[[], Any]) -> Any:
@@ -118,7 +118,7 @@ class FormRequest(PlainRequest):
         """Whether the id of a key's first row omits the form's content, as for a key in a header.
 
         That holds for JavaScript. It also holds for the browser inside an Android app, because
-        0.11.0 has stored the rows of those apps in that way.
+        the stored rows of those apps have such ids.
         """
         is_from_app = "HTTP_X_REQUESTED_WITH" in self._request.META
         return bool(self._sent.key) and (is_from_app or not self._is_navigation)

@@ -350,7 +350,7 @@ class KeyedRequest(ABC):
                 if self._is_atomic:
                     raise
                 # Only log the error: the work has committed, so the client needs its response.
-                log.warning("response_not_stored", extra={"reason": str(error)})
+                responses.log_not_stored(str(error))
 
     def _record_failure(self, taken: TakenKey, status: int) -> None:
         if self._is_atomic:

@@ -28,23 +28,19 @@ class Command(FlagCheckingCommand):
 
     def handle(self, *_: Any, **__: Any) -> None:
         exit_without_postgres()
-        dispatch(Presence(Node.Role.DISPATCHER, name_for("dispatch")))
+        presence = Presence(Node.Role.DISPATCHER, name_for("dispatch"))
+        discovery.finish()
+        stop = threading.Event()
+        for number in (signal.SIGTERM, signal.SIGINT):
+            # Set the event in a thread, since the interrupted ``wait()`` may hold the event's lock.
+            signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())  # noqa: TID251
+        session.configure_dispatcher()
+        log_refusals(besides=() if uses_broker_url() else ("BROKER_URL",))
+        broker = get_broker() if registry.queues() or needs_own_broker() else None
+        tell_ready()
 
+        def between_rounds(pause: float) -> bool:
+            show_life()
+            return stop.wait(pause)
 
-def dispatch(presence: Presence) -> None:
-    """Make this process a dispatcher."""
-    discovery.finish()
-    stop = threading.Event()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        # Set the event in a thread, since the interrupted ``wait()`` may hold the event's lock.
-        signal.signal(number, lambda *_: threading.Thread(target=stop.set).start())  # noqa: TID251
-    session.configure_dispatcher()
-    log_refusals(besides=() if uses_broker_url() else ("BROKER_URL",))
-    broker = get_broker() if registry.queues() or needs_own_broker() else None
-    tell_ready()
-
-    def between_rounds(pause: float) -> bool:
-        show_life()
-        return stop.wait(pause)
-
-    take_turns(presence, broker, between_rounds)
+        take_turns(presence, broker, between_rounds)

@@ -4,11 +4,10 @@ import argparse
 import json
 from typing import Any
 
-from django.core.management.base import CommandError
 from django.core.serializers.json import DjangoJSONEncoder
 
 from locks.management.base import ReportCommand
-from operations.operators.controls.users import find_user
+from operations.management.author import user_named
 from operations.operators.erasure import personal_data
 
 
@@ -19,10 +18,7 @@ class Command(ReportCommand):
         parser.add_argument("username")
 
     def handle(self, *_: Any, username: str, **__: Any) -> None:
-        user = find_user(username)
-        if user is None:
-            raise CommandError(f"There is no user {username!r}.")
-        data = self.export(user)
+        data = self.export(user_named(username))
         self.stdout.write(json.dumps(data, cls=DjangoJSONEncoder, indent=2, ensure_ascii=False))
 
     def export(self, user: Any) -> dict[str, Any]:

@@ -10,10 +10,9 @@ from django.utils import timezone
 
 from locks.management.base import ReportCommand
 from operations.http import tokens
-from operations.management.author import author_of
+from operations.management.author import author_of, user_named
 from operations.models import ApiToken
 from operations.models.api_token import digest
-from operations.operators.controls.users import find_user
 from operations.store.controls import audit
 from sekali.one_line import one_line
 
@@ -48,7 +47,7 @@ class Command(ReportCommand):
     def _issue(self, username: str, name: str, days: float) -> None:
         try:
             with transaction.atomic():
-                token = tokens.issue(_user(username), name, timedelta(days=days))
+                token = tokens.issue(user_named(username), name, timedelta(days=days))
                 _record("token.issue", ApiToken.objects.get(digest=digest(token)).pk)
         except (ValueError, OverflowError) as error:
             raise CommandError(str(error)) from error
@@ -57,7 +56,7 @@ class Command(ReportCommand):
     def _list(self, username: str | None) -> None:
         found = ApiToken.objects.select_related("user").order_by("pk")
         if username:
-            found = found.filter(user=_user(username))
+            found = found.filter(user=user_named(username))
         for token in found:
             if token.revoked_at is not None:
                 state = f"revoked {token.revoked_at:%Y-%m-%d}"
@@ -76,12 +75,6 @@ class Command(ReportCommand):
                 )
             _record("token.revoke", id)
         self.stdout.write(f"Token {id} is revoked.")
-
-
-def _user(username: str) -> Any:
-    if user := find_user(username):
-        return user
-    raise CommandError(f"There is no user {username!r}.")
 
 
 def _record(action: str, id: int) -> None:

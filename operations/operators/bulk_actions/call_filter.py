@@ -110,8 +110,7 @@ class CallFilter:
         times = {"since": self.since, "until": self.until}
         values = vars(self) | {name: at and at.isoformat() for name, at in times.items()}
         values |= {"kinds": list(self.kinds), "where": [list(pair) for pair in self.where]}
-        # Leave out two fields that a bulk action stores among its options instead, because earlier
-        # releases reject a filter with unknown fields.
+        # A bulk action stores these two among its options.
         del values["confirm_names"], values["cancelled_by"]
         return {name: value for name, value in values.items() if value}
 

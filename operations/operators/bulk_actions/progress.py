@@ -20,6 +20,7 @@ from operations.definitions import registry
 from operations.definitions.rate import refilled
 from operations.formats.choices import BulkAction, ItemState, RunAction, RunState
 from operations.models import Operation, ReplayRun
+from operations.models.run_state_field import stored_state
 from operations.observability import logs
 from operations.observability.crashpoints import crash_point
 from operations.operators.bulk_actions import holds, plan, stored
@@ -122,8 +123,8 @@ def advance_run(id: int, action: str) -> bool:
     except Exception as error:
         log.exception("replay_run_failed", extra={"run": id})
         running = ReplayRun.objects.filter(pk=id, state=RunState.RUNNING)
-        paused = stored.state_column(action, RunState.PAUSED)
-        running.update(**paused, **Cause(unexpected(error)).columns())
+        paused = stored_state(action, RunState.PAUSED)
+        running.update(state=paused, **Cause(unexpected(error)).columns())
     crash_point("run.committed")
     return is_hurried
 
@@ -214,7 +215,7 @@ def shortfall(run: ReplayRun, *, noun: str = "run") -> str:
     The note says why the bulk action is waiting or slow, or how many of the calls that it counts as
     succeeded have yet to end.
 
-    :param noun: the note's word for a bulk action. Commands keep "run" for programs that read them
+    :param noun: the note's word for a bulk action.
     """
     if holds.goes_on_by_itself(run):
         end = "that pause ends" if stored.awaited_kind(run) else "the breaker allows calls again"

@@ -16,6 +16,7 @@ from django.db.models.functions import Cast, Now
 
 from operations.formats.choices import LetterState, RunAction, RunState, State
 from operations.models import ReplayRun, ReplayRunKey
+from operations.models.run_state_field import stored_state
 from operations.operators.bulk_actions import call_filter, holds, pause_causes, plan, stored
 from operations.operators.bulk_actions.actions import ACTIONS, Action, Cancel
 from operations.operators.bulk_actions.call_filter import Limits
@@ -351,7 +352,7 @@ def _change(id: int, author: Author, action: str, reason: str, **values: Any) ->
             raise WrongState(f"Run {id} is {run.state}, and can no longer be changed.")
         before = {"state": run.state, "rate": run.rate}
         if "state" in values:
-            values |= stored.state_column(run.action, values["state"])
+            values["state"] = stored_state(run.action, values["state"])
         ReplayRun.objects.filter(pk=id).update(**values)
         run.refresh_from_db()
         _record(run, author, action, reason, {"state": run.state, "rate": run.rate}, before)

@@ -23,7 +23,6 @@ from django.db.models import Exists, OuterRef, Q
 
 from operations.formats.choices import ItemState, RunAction
 from operations.models import DeadLetter, Operation, ReplayItem, ReplayRun
-from operations.models.run_state_field import stored_state
 from operations.operators.bulk_actions import letter_filter, pause_causes
 from operations.operators.bulk_actions.call_filter import CallFilter
 from operations.operators.bulk_actions.query import Item, Selection
@@ -156,11 +155,6 @@ def count_uncollected(run: ReplayRun) -> int:
     if letters is None:
         return 0
     return letters.letters().filter(pk__gt=run.collected_to, pk__lte=run.last_letter).count()
-
-
-def state_column(action: str, state: str) -> dict[str, str]:
-    """Return the keyword argument for ``update()`` that gives a bulk action this state."""
-    return {"state": stored_state(action, state)}
 
 
 def only_letter(run: ReplayRun) -> int | None:

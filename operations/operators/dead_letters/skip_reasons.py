@@ -13,8 +13,8 @@ from operations.models import DeadLetter, IdempotencyRecord
 from operations.operators.dead_letters import drift
 from operations.store.accepting import deployments
 from operations.store.controls import worker_tasks
+from operations.store.database import fetch_all
 from sekali.conf import conf
-from sekali.database import sql_cursor
 
 _ONLY_ON_WORKERS = (
     "Only the workers import this task. Use manage.py sekali dead-letters, or add its module "
@@ -67,7 +67,8 @@ def find_obstacles(
 
 def find_outdated(letters: Sequence[DeadLetter]) -> dict[int, str]:
     """Return why a replay would come too late, for each dead letter that is outdated."""
-    overtaken = _outdated(letters)
+    calls = [letter.operation_id for letter in letters if letter.operation_id]
+    overtaken = {row["id"] for row in fetch_all(_OUTDATED, {"operations": calls, "later": LATER})}
 
     def reason(letter: DeadLetter) -> str:
         if letter.operation_id in overtaken:
@@ -146,13 +147,6 @@ def _key_has_expired(letter: DeadLetter) -> bool:
         return letter.operation.record.expires_at < timezone.now()
     except IdempotencyRecord.DoesNotExist:
         return False  # the call had no key, since an open dead letter's key is never pruned
-
-
-def _outdated(letters: Sequence[DeadLetter]) -> set[object]:
-    operations = [letter.operation_id for letter in letters if letter.operation_id]
-    with sql_cursor() as cursor:
-        cursor.execute(_OUTDATED, {"operations": operations, "later": LATER})
-        return {row[0] for row in cursor.fetchall()}
 
 
 def _known(found: Iterable[tuple[int, str]]) -> dict[int, str]:

@@ -97,7 +97,7 @@ def data_in_column(table: str, column: str, value: Any) -> Any:
     if isinstance(value, bytes) and value == RECEIVED_PAGE:
         return None
     # Treat a dependency's name or a refusal's code as users' data unless it looks like a name.
-    # A dead letter, or a row from before 0.13.0, may hold a message there.
+    # A stored row may hold a message there.
     match table, column, value:
         case (_, "dependency", str() as name) | ("ledgertotal", "labels", [_, _, _, name]):
             return None if dependency_names.name_in(name) else name

@@ -57,8 +57,8 @@ WHERE id IN {_THEIRS} AND (
 """
 
 #: SQL for whether a non-atomic request is still running, or has an unknown outcome that nobody has
-#: checked. Such a row must stay, or a duplicate request would run the view again. Rows from 0.10.0
-#: have neither ``method`` nor ``non_atomic``, and count as non-atomic.
+#: checked. Such a row must stay, or a duplicate request would run the view again. A row with
+#: neither ``method`` nor ``non_atomic`` counts as non-atomic.
 IS_OPEN_REQUEST = """(
     (non_atomic OR method IS NULL) AND (status IS NULL OR status >= 500) AND checked_at IS NULL
 )"""
@@ -177,9 +177,7 @@ def _operations_of(owner: int) -> dict[str, Any]:
 
 def unsettled(owner: int) -> int:
     """Return how many of a user's calls a worker or an operator has yet to finish."""
-    with sql_cursor() as cursor:
-        cursor.execute(_OPEN, _operations_of(owner))
-        return int(cursor.fetchone()[0])
+    return int(fetch_all(_OPEN, _operations_of(owner))[0]["count"])
 
 
 def open_requests(owner: int) -> list[uuid.UUID]:

@@ -9,7 +9,7 @@ from locks.cache import counters, invalidation_records
 from locks.cache.breaker import breaker_for
 from locks.cache.consistency_audit import Comparison, audit
 from locks.cache.counters import SLOW_LOAD_US
-from locks.cache.metrics import totals
+from locks.cache.metrics import shared_totals
 from locks.cache.read_through import read_fresh
 from locks.cache.server import CacheServer
 from tests.lab.proxy import Proxy
@@ -35,7 +35,7 @@ def test_a_wrong_value_is_found_counted_and_deleted(
     assert [cached.get("a"), cached.get("b")] == [2, 1]
     found = audit()
     assert (found.compared, found.mismatched) == ({cached.entry.name: 2}, {})
-    counted = totals()[cached.entry.name]
+    counted = shared_totals()[cached.entry.name]
     assert (counted["audited"], counted["mismatched"]) == (4, 1)
 
 
@@ -130,7 +130,7 @@ def test_reads_loads_and_invalidations_are_counted(cached: CachedCounter, wire: 
     cached.count_up()
     wire.heal()
     wait_until(lambda: not breaker_for(wire.url).is_open)
-    counted = totals()[cached.entry.name]
+    counted = shared_totals()[cached.entry.name]
     expected: dict[counters.Name, int] = {
         "hit": 2,
         "miss": 2,

@@ -11,7 +11,7 @@ from django.db import transaction
 from pytest_django import Settings
 
 from locks.cache import CacheEntry, Overloaded
-from locks.cache.metrics import totals
+from locks.cache.metrics import shared_totals
 from tests.lab.plugin import lab
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
@@ -240,7 +240,7 @@ def test_a_load_that_invalidates_its_own_key_is_not_stored(
         f"selfish-{commits}".lower(), key="{name}", load=load, ttl=9, tolerates=9, source="itself"
     )
     assert [selfish.get(name="a") for _ in range(3)] == [7, 7, 7]
-    counted = totals()[selfish.name]
+    counted = shared_totals()[selfish.name]
     assert counted["rejected"] == counted["load"] == 3
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from locks.cache.metrics import totals
+from locks.cache.metrics import shared_totals
 from tests.lab.processes import Stack
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
@@ -19,4 +19,4 @@ def test_the_dispatcher_finds_and_deletes_a_wrong_value(stack: Stack) -> None:
     assert COUNTER.get(name="a") == 1
     Counter.objects.update(value=2)
     wait_until(lambda: COUNTER.get(name="a") == 2)
-    wait_until(lambda: totals()[COUNTER.name].get("mismatched") == 1)
+    wait_until(lambda: shared_totals()[COUNTER.name].get("mismatched") == 1)

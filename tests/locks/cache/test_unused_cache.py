@@ -15,5 +15,6 @@ def test_the_audit_asks_no_server_if_nothing_is_cached():
         mock.patch.dict(definitions, clear=True),
         mock.patch.object(consistency_audit, "CacheServer") as server,
     ):
-        assert consistency_audit.audit() == consistency_audit.Audit({}, {})
+        found = consistency_audit.audit()
+        assert (found.compared, found.mismatched) == ({}, {})
     server.assert_not_called()

@@ -14,7 +14,7 @@ from tests.locks.command_output import output_of
 @pytest.fixture(autouse=True)
 def _no_audit_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """These tests commit to a shared database, from which no audit entry can be deleted."""
-    monkeypatch.setattr(forced_release, "_recorders", [])
+    monkeypatch.setattr(forced_release, "record", None)
 
 
 def logged(caplog: pytest.LogCaptureFixture, event: str) -> dict[str, object]:

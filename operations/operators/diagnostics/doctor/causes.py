@@ -34,7 +34,7 @@ WHERE deployment = ANY(%(names)s::text[]) AND source = 'causes' GROUP BY subject
 """
 #: Selects a row for each pair of a cause and a task. ``own_subject`` names the problem if that pair
 #: is reported alone, and ``shared_subject`` if the pair is reported with the task's other causes of
-#: the same exception type. In a notice of release 0.6, the subject is only the signature.
+#: the same exception type. A stored notice's subject may be only the signature.
 _CAUSES = f"""
 SELECT signature, kind, name, error, open, first_seen, cardinality(kinds) > 1 AS has_several_kinds,
     CASE WHEN signature = ANY(%(known)s::text[]) THEN signature ELSE signature || ' ' || name END

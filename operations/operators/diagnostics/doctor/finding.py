@@ -77,7 +77,6 @@ class Finding:
     :param is_over: no affected call is open or dead, so the overview omits the finding
     :param is_muted: an operator has muted the problem, so the overview omits the finding
     :param problem_in_notice: in a notification, replaces a ``problem`` that may quote arguments
-    :param problem_on_page: replaces ``problem`` in the admin's overview
     :param is_delay: calls start too slowly, which a failure of one of ``SERVERS`` would explain
     """
 
@@ -98,7 +97,6 @@ class Finding:
     is_over: bool = False
     is_muted: bool = False
     problem_in_notice: str = ""
-    problem_on_page: str = ""
     is_delay: bool = False
 
     @property

@@ -29,6 +29,7 @@ from operations.operators.controls.needed_servers import (
 from operations.operators.diagnostics.checks import TAGS
 from operations.operators.diagnostics.doctor.finding import BROKER, DATABASE, Finding
 from operations.store.controls import workers
+from operations.store.database import fetch_all
 from sekali.conf import conf
 from sekali.database import sql_cursor
 from sekali.in_memory import check_servers, is_in_memory
@@ -59,8 +60,8 @@ def check_settings() -> Iterator[Finding]:
 #: Counts client connections. PostgreSQL hides ``backend_type`` for other roles, so those count if
 #: they have both a database and a user, which background processes don't.
 _CONNECTIONS = """
-SELECT count(*), current_setting('max_connections')::int,
-    current_setting('transaction_read_only')::boolean
+SELECT count(*) AS used, current_setting('max_connections')::int AS most,
+    current_setting('transaction_read_only')::boolean AS is_read_only
 FROM pg_stat_activity
 WHERE COALESCE(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)
 """
@@ -68,9 +69,7 @@ WHERE COALESCE(backend_type = 'client backend', datid IS NOT NULL AND usesysid I
 
 def check_database() -> Iterator[Finding]:
     """Check that PostgreSQL responds, takes writes and has connections left."""
-    with sql_cursor() as cursor:
-        cursor.execute(_CONNECTIONS)
-        used, most, is_read_only = cursor.fetchone() or (0, 1, False)
+    used, most, is_read_only = fetch_all(_CONNECTIONS, {})[0].values()
     if is_read_only:
         yield Finding(
             "PostgreSQL responds, but is read-only. No call can be stored, started or finished.",
@@ -119,9 +118,7 @@ def check_worker_connections() -> Iterator[Finding]:
         for each in workers.running()
         if each.pool == "prefork" and each.queues_of(workers.Role.SEKALI_WORKER)
     )
-    with sql_cursor() as cursor:
-        cursor.execute(_CONNECTIONS)
-        _, most, _ = cursor.fetchone() or (0, 1, False)
+    most = fetch_all(_CONNECTIONS, {})[0]["most"]
     if needed > MOST_CONNECTIONS * most and not conf.DATABASE_POOLED:
         yield Finding(
             f"Busy workers open up to {needed:,} of {most:,} connections to PostgreSQL.",
@@ -305,10 +302,8 @@ def check_clocks() -> Iterator[Finding]:
 
 
 def _database_time() -> float:
-    with sql_cursor() as cursor:
-        cursor.execute("SELECT extract(epoch FROM clock_timestamp())::float8")
-        (now,) = cursor.fetchone() or (0.0,)
-    return float(now)
+    (row,) = fetch_all("SELECT extract(epoch FROM clock_timestamp())::float8 AS now", {})
+    return float(row["now"])
 
 
 def _lease_server_time() -> float:

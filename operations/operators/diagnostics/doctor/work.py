@@ -48,16 +48,14 @@ HUNG_LEASE_FACTOR = 12
 
 
 _DISPATCHER = """
-SELECT extract(epoch FROM statement_timestamp() - max(confirmed_at))::float8
+SELECT extract(epoch FROM statement_timestamp() - max(confirmed_at))::float8 AS silent
 FROM operations_brokermark
 """
 
 
 def check_dispatcher() -> Iterator[Finding]:
     """Report if no dispatcher has reached the broker within ``GRACE``."""
-    with sql_cursor() as cursor:
-        cursor.execute(_DISPATCHER)
-        (silent,) = cursor.fetchone() or (None,)
+    silent = fetch_all(_DISPATCHER, {})[0]["silent"]
     if silent is None or silent > GRACE:
         since = "yet" if silent is None else f"for {duration(silent)}"
         problem, event = f"No dispatcher has reached the broker {since}.", "broker_unavailable"
@@ -193,10 +191,9 @@ def check_runs() -> Iterator[Finding]:
             )
             continue
         yield Finding(
-            f"Run {run.pk} is paused. {run.pause_reason}",
+            f"Bulk action {run.pk} is paused. {run.pause_reason}",
             f"Resume or cancel it: manage.py sekali bulk-actions resume {run.pk}",
             "dead-letters",
-            problem_on_page=f"Bulk action {run.pk} is paused. {run.pause_reason}",
             action_on_page="Resume or cancel it.",
             page=("replayrun", str(run.pk)),
         )

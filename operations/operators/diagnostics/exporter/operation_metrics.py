@@ -13,6 +13,7 @@ from operations.operators.diagnostics.exporter.sample import Distribution, Sampl
 from operations.operators.diagnostics.figures import held_values, kind_status
 from operations.store.controls.backlog import Group, Snapshot
 from operations.store.controls.backlog import count as count_backlog
+from operations.store.database import fetch_all
 from operations.store.ending import dependency_names
 from operations.store.housekeeping import ledger_totals
 from sekali.database import sql_cursor
@@ -35,7 +36,7 @@ FROM (
 _DISPATCHER = """
 SELECT extract(epoch FROM statement_timestamp() - COALESCE(
     (SELECT max(confirmed_at) FROM operations_brokermark),
-    (SELECT min(applied) FROM django_migrations)))::float8
+    (SELECT min(applied) FROM django_migrations)))::float8 AS silent
 """
 
 
@@ -73,9 +74,7 @@ def backlog() -> Samples:
             held_values.count(each.name) if each._declared_per else 0,
             (each.name,),
         )
-    with sql_cursor() as cursor:
-        cursor.execute(_DISPATCHER)
-        (silent,) = cursor.fetchone() or (0.0,)
+    silent = fetch_all(_DISPATCHER, {})[0]["silent"]
     yield Sample(metrics.DISPATCHER_SILENT, max(0.0, silent))
 
 
@@ -104,8 +103,7 @@ def attempts() -> Samples:
         totals[name].setdefault(labels, 0)
     ended: defaultdict[tuple[str, ...], float] = defaultdict(float)
     for (*others, dependency), value in totals["attempts"].items():
-        # Export a dependency label only if it is a name. Releases before 0.13.0 could store an
-        # error's message there.
+        # Export a dependency label only if it is a name. A stored label may be an error's message.
         ended[*others, dependency_names.name_in(dependency)] += value
     for labels, value in ended.items():
         yield Sample(metrics.ATTEMPTS, value, labels)
@@ -143,7 +141,7 @@ def _histograms(
         lambda: dict.fromkeys((*ledger_totals.BOUNDS, float("inf")), 0.0)
     )
     for (kind, bound), count in buckets.items():
-        # An earlier release may have stored other bounds. Round up to the next current one.
+        # Stored totals may have other bounds. Round up to the next current one.
         upper = next(known for known in by_kind[kind] if float(bound) <= known)
         by_kind[kind][upper] += count
     for kind, counts in by_kind.items():

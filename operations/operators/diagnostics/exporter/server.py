@@ -8,11 +8,8 @@ from wsgiref.simple_server import WSGIRequestHandler, make_server
 from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.exposition import ThreadingWSGIServer
 
-from operations.observability import logs
 from operations.operators.diagnostics.exporter.collector import SekaliCollector
 from sekali.conf import conf
-
-log = logs.get_logger(__name__)
 
 #: Seconds after which a client that sends nothing is cut off.
 PATIENCE = 5.0

@@ -58,7 +58,7 @@ _READ_RUN_TIMES = f"""
 SELECT {_INTERVAL}, key::int, sum(value::bigint)::bigint
 FROM {_TOTALS}, jsonb_each_text(run_times) GROUP BY 1, 2
 """
-#: Sums the run times. Totals from earlier releases lack ``ran``, so their buckets give an estimate.
+#: Sums the run times. Where a total lacks ``ran``, its buckets give an estimate.
 _READ_USAGE = f"""
 SELECT at < to_timestamp(%(middle)s) AS is_earlier, kind, sum(attempts)::bigint, sum(COALESCE(ran, (
     SELECT sum(value::bigint * {ledger_totals.GROWTH}::float8 ^ key::int) / 1000

@@ -40,7 +40,7 @@ def reader(read: Callable[[], Samples]) -> Callable[..., float]:
 @pytest.mark.usefixtures("database")
 def test_the_metrics_of_leases(locks: ValkeyServer) -> None:
     """Failed acquires, waits, leases that end too early, failed releases, refused writes."""
-    lease_counters.take()
+    lease_counters.unsent.take()
     lease = Lease("a", ttl=30)
     assert lease.acquire()
     assert not Lease("a", ttl=30).acquire()
@@ -67,7 +67,7 @@ def test_the_metrics_of_leases(locks: ValkeyServer) -> None:
 @pytest.mark.release
 def test_leases_in_rows_are_counted_too(stack: Stack, settings: LazySettings) -> None:
     """The rows have no counters, so the workers send theirs."""
-    lease_counters.take()  # this process would send those of earlier tests
+    lease_counters.unsent.take()  # this process would send those of earlier tests
     stack.env["LOCKS_BACKEND"] = settings.SEKALI_LOCKS_BACKEND = "postgres"
     stack.start(apis=0, sandbox=False)
     accept(on="r")
