@@ -49,6 +49,7 @@ CELERY_WORKER = (
     *_names("celery.concurrency.asynpool:AsynPool.", "_on_soft_timeout _on_hard_timeout"),
     *_names("celery.concurrency.asynpool:AsynPool.", "_track_child_process"),
     *_names("celery._state:", "push_current_task pop_current_task"),
+    *_names("celery.utils.collections:ChainMap.", "changes maps"),
     *_names("celery.app.base:Celery.", "send_task control_cls _get_backend _backend"),
     *_names("celery.app.task:Task.", "retry _get_exec_options __trace__ request_stack"),
     *_names("celery.app.task:Task.", "apply update_state"),

@@ -95,8 +95,8 @@ LEASED_TASK = Cost(5, 0, "EVALSHA DEL ZRANGE EVALSHA DEL ZRANGE")
         ("delay", None, 1, "LPUSH", EMPTY_TASK),
         ("endpoint", "new", 2, "LPUSH", LEASED_TASK),
         ("idempotent", None, 1, "LPUSH", EMPTY_TASK),
-        # BEGIN, the key, whether the transaction may store a call, the call, the response, COMMIT
-        ("idempotent", "new", 6, "LPUSH", EMPTY_TASK),
+        # BEGIN, the key, the call (four statements in one round trip), the response, COMMIT
+        ("idempotent", "new", 8, "LPUSH", EMPTY_TASK),
         # BEGIN, the key, its row, ROLLBACK, the count of repeats
         ("idempotent", "repeated", 5, "", NOTHING),
     ],
@@ -113,8 +113,8 @@ def test_the_cost_of_a_request_and_its_task(installation, age, path, key, statem
 @pytest.mark.parametrize(
     ("method", "postgres"),
     [
-        # BEGIN, an INSERT for each call, a check of its own for each of the first ten, COMMIT
-        ("delay", 1 + 200 + 10 + 1),
+        # One for each call, of which the first also has the BEGIN; COMMIT
+        ("delay", 200 + 1),
         # BEGIN, the admissions of the first ten, the check, one INSERT in a savepoint, COMMIT
         ("delay_on_commit", 1 + 10 + 1 + 3 + 1),
     ],

@@ -1,6 +1,7 @@
 """What a long loop in a transaction costs its caller: memory, and statements."""
 
 import gc
+import re
 import sys
 from contextvars import Context
 from types import FunctionType, ModuleType
@@ -60,6 +61,8 @@ def test_packing_adds_no_statement(echo, monkeypatch, way, inserts):
     with CaptureQueriesContext(connection) as queries, transaction.atomic():
         for row in range(401):
             getattr(echo, way)(row)
-    texts = [query["sql"] for query in queries if "operations_operation" in query["sql"]]
-    assert sum("INSERT INTO" in text for text in texts) == inserts
+    texts = [
+        query["sql"] for query in queries if re.search("CALL|operations_operation", query["sql"])
+    ]
+    assert sum("CALL" in text for text in texts) == inserts
     assert len(texts) == inserts + 1  # one UPDATE gives them the time to be published

@@ -12,23 +12,32 @@ _HEADER = """\
 #: The purpose of each statement, by its section and its place in ``operations.store``.
 SECTIONS = {
     "Accept": {
-        "plain_calls:_INSERT_ONE": "Stores a Celery call without a key or special options.",
-        "acceptance:ACCEPT": "Stores any call with its key. Shorter variants are left out here.",
-        "acceptance:JOIN_UNIQUE": "Merges a call into a waiting one with the same unique value.",
-        "acceptance:DEBOUNCE": "Gives a waiting debounced call new arguments and a later start.",
+        "accepting.acceptance:ACCEPT": (
+            "Stores any call with its key. Shorter variants are left out here."
+        ),
+        "accepting.acceptance:JOIN_UNIQUE": (
+            "Merges a call into a waiting one with the same unique value."
+        ),
+        "accepting.acceptance:DEBOUNCE": (
+            "Gives a waiting debounced call new arguments and a later start."
+        ),
     },
     "Claim": {
-        "next_up:CLAIM": "Marks one call as running under a new epoch, if the call may start.",
-        "batches:CLAIM": "Claims the calls of a batch.",
-        "claims:FENCE": "Checks that the worker still has its claim, before a commit.",
+        "claiming.next_up:CLAIM": (
+            "Marks one call as running under a new epoch, if the call may start."
+        ),
+        "claiming.batches:CLAIM": "Claims the calls of a batch.",
+        "claiming.claims:FENCE": "Checks that the worker still has its claim, before a commit.",
     },
     "Settle": {
-        "settlement:SETTLE": "Stores a success, refusal or retry, unless the claim is lost.",
-        "settlement:SETTLE_DEAD": "Stores a final failure together with its dead letter.",
+        "ending.settlement:SETTLE": "Stores a success, refusal or retry, unless the claim is lost.",
+        "ending.settlement:SETTLE_DEAD": "Stores a final failure together with its dead letter.",
     },
     "Rescue": {
-        "rescue:RESCUE": "Makes the calls of a lost worker pending again, or dead.",
-        "rescue:RETURN_CLAIMS": "Takes back the calls of a stopped worker, and counts no loss.",
+        "ending.rescue:RESCUE": "Makes the calls of a lost worker pending again, or dead.",
+        "ending.rescue:RETURN_CLAIMS": (
+            "Takes back the calls of a stopped worker, and counts no loss."
+        ),
     },
 }
 _LITERAL = re.compile("'[^']*'")
@@ -43,7 +52,7 @@ def text() -> str:
     for title, statements in SECTIONS.items():
         parts.append(f"-- {title} ".ljust(100, "=") + "\n")
         for path, purpose in statements.items():
-            about = [path.replace(":", ".py: "), *textwrap.wrap(purpose, 97)]
+            about = [path.replace(".", "/").replace(":", ".py: "), *textwrap.wrap(purpose, 97)]
             parts.append("".join(f"-- {line}\n" for line in about) + f"{laid_out(sql_of(path))};\n")
     return "\n".join(parts)
 

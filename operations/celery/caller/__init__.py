@@ -8,6 +8,7 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
    - ``hooks`` wraps the methods of Celery and Django that have no extension point.
    - ``on_commit`` makes the call of a ``delay_on_commit()`` just before the commit, and
      ``admitting`` decides earlier whether that call is rejected.
+   - ``own_options`` takes Sekali's options out of Celery's, and ``selecting`` finds the task.
    - ``left_out`` says which calls stay with Celery, and ``ignored_options`` warns of the options
      that need a stored call. ``keyed_views`` holds such calls in an ``@idempotent`` view.
 
@@ -19,11 +20,13 @@ task. Start with ``call_path``, which leads from ``delay()`` to the row and the 
 3. The call may wait to be stored:
 
    - ``groups`` holds the members of a group, and ``held_calls`` the many calls of one commit.
-   - ``retries`` usually makes a retry the next attempt of the running call.
+   - ``inside_tasks`` takes the calls of a running task, and ``retries`` usually makes a retry the
+     next attempt of the running call.
 
 4. The call is stored:
 
-   - ``inserting`` writes the rows, and ``database`` chooses the connection and the deadline.
+   - ``storing`` leads through this step. ``inserting`` writes the rows, and ``database`` chooses
+     the connection and the deadline.
    - ``outages`` decides what becomes of a call that the database has not confirmed.
    - ``non_transactional`` takes a call with ``transactional=False`` out of its transaction.
    - ``blocking`` runs the queries of a caller that is in an event loop.

@@ -15,7 +15,7 @@ from itertools import chain, groupby, islice, takewhile
 from typing import Any
 
 from celery.exceptions import SoftTimeLimitExceeded
-from kombu.exceptions import KombuError
+from kombu.exceptions import KombuError, LimitExceeded
 
 from operations.celery.caller import database, packing
 from operations.celery.caller.packing import AnyCall
@@ -112,7 +112,7 @@ def _publish_or_leave(app: Any, waiting: _Waiting, given: Any, can_raise: bool) 
     try:
         while waiting and breaker.may_ask():
             try:
-                with app.producer_or_acquire(given) as producer:
+                with _producer(app, given) as producer:
                     _publish_all(app, producer, waiting, in_batches=not refused)
                 breaker.succeeded()
             # The calling task has reached its time limit, which must not count as a failure of the
@@ -130,6 +130,14 @@ def _publish_or_leave(app: Any, waiting: _Waiting, given: Any, can_raise: bool) 
     finally:
         if refused or waiting:
             _leave(app, chain(refused, waiting, waiting.rest))
+
+
+def _producer(app: Any, given: Any) -> Any:
+    """Like ``producer_or_acquire()``, which is slow to read a timeout that few callers need."""
+    if not given:
+        with suppress(LimitExceeded):
+            return app.producer_pool.acquire(block=False)
+    return app.producer_or_acquire(given)
 
 
 def _leave(app: Any, calls: Iterable[AnyCall]) -> None:

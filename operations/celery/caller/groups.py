@@ -10,12 +10,13 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial
 from itertools import groupby
 from typing import Any, TypeVar
 
 from django.db import connection
 
-from operations.celery.caller import database, inserting
+from operations.celery.caller import after_commit, blocking, database, inserting, storing
 from operations.celery.caller.call import OutgoingCall
 from operations.celery.calls import publishing, refusals, running
 from operations.observability import logs
@@ -177,6 +178,47 @@ def current() -> Group | None:
     """
     group = _current.get()
     return group if group and group.transaction == database.transaction_key() else None
+
+
+def take(call: OutgoingCall, group: Group, producer: Any) -> None:
+    """Hold a member of the group, or store it now if it cannot wait."""
+    if not call.can_be_held():
+        group.check_backend()
+        _store(group, producer)  # store the held calls first, to keep the order
+        storing.store([call], producer)
+    elif group.hold(call):
+        group.check_backend()
+        _store(group, producer)
+
+
+@contextmanager
+def as_group(producer: Any, *, is_lazy: bool) -> Iterator[Group]:
+    """Collect the calls of this block, and store them together at its end.
+
+    The calls are stored even if the block raises, because plain Celery would already have sent
+    them.
+    """
+    if outer := current():
+        yield outer
+        return
+    group = Group(is_lazy=is_lazy)
+    try:
+        with group.entered():
+            yield group
+    finally:
+        _store(group, producer)
+
+
+def _store(group: Group, producer: Any) -> None:
+    with group.releasing() as (stored, calls):
+        if stored:
+            blocking.query(partial(after_commit.publish, stored, producer))
+        if calls:
+            broker = calls[0].task.app.producer_pool.connections.connection
+            # Convert the broker's errors to kombu's. ``send_task()`` usually does that, but may
+            # have returned by now.
+            with broker._reraise_as_library_errors():
+                blocking.query(partial(storing.store, calls, producer))
 
 
 def once(question: Callable[..., T], *about: Any) -> T:

@@ -29,27 +29,39 @@ _LATEST = datetime(9999, 1, 1, tzinfo=UTC)
 Block = Callable[[], AbstractContextManager[object]]
 
 
-def insert(calls: Sequence[OutgoingCall], *, can_send: bool, block: Block = nullcontext) -> None:
+def can_check(calls: Sequence[OutgoingCall]) -> bool:
+    """Return whether :func:`insert` takes ``must_check`` for these calls."""
+    return all(call.submission.is_plain and not call.may_be_stored for call in calls)
+
+
+def insert(
+    calls: Sequence[OutgoingCall],
+    *,
+    can_send: bool,
+    block: Block = nullcontext,
+    must_check: bool = False,
+) -> None:
     """Store the calls, and set each one's ``task_id`` and, if it is to be published, ``ticket``.
 
     This function is safe to call again after any error.
 
     :param can_send: whether the caller can publish. If not, the dispatcher publishes all the calls
     :param block: returns a context manager in which each try runs
+    :param must_check: raise ``CannotInsert`` instead of breaking a transaction that takes no calls
     """
     try:
         with block():
-            _insert_missing(calls, can_send)
+            _insert_missing(calls, can_send, must_check)
     except IntegrityError as error:
         if "operations_operation_pkey" not in str(error):
             raise
         with block():
             # The primary key is taken, so an earlier INSERT whose response was lost has just
             # committed. Try once more, which finds those rows instead of inserting them.
-            _insert_missing(calls, can_send)
+            _insert_missing(calls, can_send, must_check)
 
 
-def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
+def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool, must_check: bool) -> None:
     if not (calls := [call for call in calls if not _was_stored(call)]):
         return
     paused = {app: publishing.paused_queues(app) for app in {call.task.app for call in calls}}
@@ -64,7 +76,9 @@ def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool) -> None:
         # Reset what an earlier try has noted on the call, since that try may have rolled back.
         call.is_new, call.ticket = False, None
     try:
-        if not (all(call.submission.is_plain for call in calls) and _insert_plain(calls)):
+        if not (
+            all(call.submission.is_plain for call in calls) and _insert_plain(calls, must_check)
+        ):
             with transaction.atomic() if len(calls) > 1 else nullcontext():
                 for call in calls:
                     _submit(call)
@@ -94,9 +108,9 @@ def _was_stored(call: OutgoingCall) -> bool:
     return bool(row)
 
 
-def _insert_plain(calls: Sequence[OutgoingCall]) -> bool:
+def _insert_plain(calls: Sequence[OutgoingCall], must_check: bool) -> bool:
     rows = [call.submission.plain_row(*_durations(call.message, call.task.app)) for call in calls]
-    if (created_at := plain_calls.accept(rows)) is None:
+    if (created_at := plain_calls.accept(rows, must_check=must_check)) is None:
         return False
     crash_point("accept.stored")
     for call, row in zip(calls, rows, strict=True):

@@ -25,13 +25,12 @@ _migrated: set[str] = set()
 #: True inside ``testing.stored_calls()``, where ``drain()`` runs the calls without a broker.
 accepts_memory_broker = False
 
-#: Returns a row if Sekali's tables are migrated. It also finds the table outside the search path,
-#: which the caller may have changed.
+#: Returns a row if Sekali's tables are migrated. It also looks outside the search path, which the
+#: caller may have changed.
 _IS_MIGRATED = """
-SELECT FROM pg_attribute WHERE attname = 'canvas' AND attrelid IN (
-    SELECT COALESCE(to_regclass('operations_operation'), oid) FROM pg_class
-    WHERE relname = 'operations_operation'
-)
+SELECT FROM pg_class JOIN pg_proc ON pronamespace = relnamespace
+WHERE relname = 'operations_operation' AND proname = 'operations_store_calls'
+  AND pg_class.oid = COALESCE(to_regclass('operations_operation'), pg_class.oid)
 """
 
 

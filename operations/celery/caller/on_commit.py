@@ -24,13 +24,14 @@ from operations.calling.middleware import chain
 from operations.celery.caller import (
     admitting,
     after_commit,
-    call_path,
     database,
     left_out,
     many_calls,
     outages,
+    own_options,
     packing,
     rollbacks,
+    storing,
     uncommitted,
 )
 from operations.celery.caller.call import OutgoingCall
@@ -139,7 +140,7 @@ def _store_unique(calls: list["_CallOnCommit"]) -> None:
 def _store_many(db: Any) -> None:
     """Store the calls together, and compress each ``packing.PAGE`` of them once they have rows."""
     hooks, start = [hook for _, hook, _ in commit_hooks(db)], 0
-    held = HeldCalls(db, call_path.store_in_transaction)
+    held = HeldCalls(db, storing.on_connection)
     with held.stored_at_end():
         for made, hook in enumerate(hooks, start=1):
             if isinstance(hook, _CallOnCommit):
@@ -328,11 +329,11 @@ class _CallOnCommit(PublishingHook):
 
     def _apply_in_transaction(self, held: HeldCalls | None) -> None:
         admission = self._admission
-        options: dict[str, Any] = {call_path.ON_COMMIT: self._hooks.append}
+        options: dict[str, Any] = {own_options.ON_COMMIT: self._hooks.append}
         if admission and not admission.is_refusing:
-            options[call_path.ADMITTED_BY] = admission.kind
+            options[own_options.ADMITTED_BY] = admission.kind
         if held:
-            options[call_path.HOLD] = held.hold
+            options[own_options.HOLD] = held.hold
         self._context.run(self._apply, options)
         if admission and admission.seq:
             for call in self.stored():

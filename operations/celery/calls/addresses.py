@@ -4,12 +4,11 @@ A *deployment* is the processes of one environment that share a broker.
 """
 
 import re
-from collections.abc import Iterator
-from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import lru_cache
 from typing import Any
+from weakref import WeakKeyDictionary
 
+from django.core.signals import setting_changed
 from kombu.utils.url import url_to_parts
 
 from operations.store.accepting import deployments
@@ -20,7 +19,9 @@ _PORTS = {"amqp": 5672, "redis": 6379, "sentinel": 26379}
 #: The transport options that keep two projects apart behind one URL.
 _NAMESPACES = ("master_name", "global_keyprefix", "region", "queue_name_prefix")
 
-_known: ContextVar[tuple[Any, Any] | None] = ContextVar("broker_url", default=None)
+#: Each application's broker URL and transport options, after what they were read from.
+_known: WeakKeyDictionary[Any, tuple[object, Any, Any]] = WeakKeyDictionary()
+setting_changed.connect(lambda **_: _known.clear(), weak=False)
 
 
 def add(app: Any) -> None:
@@ -33,26 +34,31 @@ def deployment_of(app: Any) -> str:
 
 
 def url_of(app: Any) -> Any:
-    known = _known.get()
-    return known[1] if known and known[0] is app else app.conf.broker_write_url
+    return _settings_of(app)[0]
 
 
-@contextmanager
-def knowing(app: Any, url: Any) -> Iterator[None]:
-    """Cache the application's broker URL inside the block.
+def _settings_of(app: Any) -> tuple[Any, Any]:
+    """Return the broker's URL and transport options, which Celery is slow to look up.
 
-    Reading the URL from Celery's configuration takes a twentieth of a call's time.
+    They are read again after ``override_settings()``, or an assignment to ``app.conf``.
     """
-    token = _known.set((app, url))
-    try:
-        yield
-    finally:
-        _known.reset(token)
+    conf = app.conf
+    if type(conf.changes) is not dict:  # Celery has not loaded the configuration yet
+        return conf.broker_write_url, conf.broker_transport_options
+    source = id(conf), len(conf.maps), dict(conf.changes)
+    known = _known.get(app)
+    if known is None or known[0] != source:
+        known = _known[app] = source, conf.broker_write_url, conf.broker_transport_options
+    return known[1:]
 
 
 def urls_of(app: Any) -> list[str]:
     """Return the broker's URLs. Celery's setting has one URL, a list, or URLs with semicolons."""
-    given = url_of(app) or "amqp://"
+    return _split(url_of(app))
+
+
+def _split(url: Any) -> list[str]:
+    given = url or "amqp://"
     return given.split(";") if isinstance(given, str) else list(given)
 
 
@@ -63,8 +69,8 @@ def address_of(app: Any) -> str:
     defaults. Rows hold this text, so a release that changed it would strand the calls that are
     waiting.
     """
-    options = app.conf.broker_transport_options or {}
-    words = [nodes_of(urls_of(app))]
+    url, options = _settings_of(app)
+    words, options = [nodes_of(_split(url))], options or {}
     words += [f"{name}={options[name]}" for name in _NAMESPACES if options.get(name)]
     if queues := options.get("predefined_queues"):
         # On SQS, only the queues' URLs tell one account or environment from another. Use a single

@@ -54,9 +54,11 @@ def packed(data: Any) -> Any:
 
 def is_storable(data: Any, depth: int = 0) -> bool:
     """Return whether the value is JSON data that PostgreSQL stores and returns unchanged."""
-    if isinstance(data, list | dict):
+    if isinstance(data, (list, dict)):
         for item in [*data, *data.values()] if isinstance(data, dict) else data:
-            is_plain = item is None or (type(item) is str and item.isascii() and "\0" not in item)
+            if type(item) is str and item.isascii() and "\0" not in item:
+                continue
+            is_plain = item is None or type(item) is int
             if not (is_plain or (depth < DEEPEST and is_storable(item, depth + 1))):
                 return False
         return depth < DEEPEST
@@ -67,20 +69,24 @@ def is_storable(data: Any, depth: int = 0) -> bool:
     return data is None or isinstance(data, int)
 
 
-def key_orders(data: Any) -> Iterator[list[int]]:
-    """Yield the key order of each dictionary with several keys, since PostgreSQL sorts the keys.
+def key_orders(data: Any) -> list[list[int]]:
+    """Return the key order of each dictionary with several keys, since PostgreSQL sorts the keys.
 
     An order lists each key's position after sorting: ``{"b": 0, "a": 0}`` gives ``[1, 0]``.
     """
-    if isinstance(data, dict):
-        if len(data) > 1:
-            places = {key: place for place, key in enumerate(sorted(data, key=_as_in_postgres))}
-            yield [places[key] for key in data]
-        data = list(data.values())
-    if isinstance(data, list):
-        for item in data:
-            if isinstance(item, dict | list):
-                yield from key_orders(item)
+    orders: list[list[int]] = []
+    known: dict[tuple[str, ...], list[int]] = {}  # the items of a long list share their keys
+    rest: list[Any] = [data] if isinstance(data, (dict, list)) else []
+    while rest:
+        if isinstance(items := rest.pop(), dict):
+            if len(keys := tuple(items)) > 1:
+                if keys not in known:
+                    places = {key: n for n, key in enumerate(sorted(keys, key=_as_in_postgres))}
+                    known[keys] = [places[key] for key in keys]
+                orders.append(known[keys])
+            items = items.values()
+        rest += [item for item in reversed(items) if isinstance(item, (dict, list))]
+    return orders
 
 
 def in_order(data: Any, orders: Iterator[list[int]]) -> Any:

@@ -171,7 +171,7 @@ class Message:
         if unfit := [name for name in unchecked if not codec.is_storable(request[name])]:
             notes |= Notes(packed={name: json.dumps(request.pop(name)) for name in unfit})
         if data:
-            orders = list(codec.key_orders([args, kwargs, *map(request.get, CANVAS)]))
+            orders = codec.key_orders([args, kwargs, *map(request.get, CANVAS)])
             if any(order != sorted(order) for order in orders):
                 notes |= Notes(order=orders)
         return StoredCall.payload_of(args, kwargs, request, notes)

@@ -10,7 +10,7 @@ from typing import Any
 
 from celery.result import task_join_will_block
 
-from operations.celery.caller import call_path
+from operations.celery.caller import groups
 from operations.celery.calls import publishing, report, signatures
 from operations.celery.tasks import durability, missing
 
@@ -52,7 +52,7 @@ def all_or_none(backend: Any, on_drop: Callable[[int], object] | None = None) ->
 
     :param on_drop: gets the number of dropped calls
     """
-    with call_path.as_group(None, is_lazy=False) as group:
+    with groups.as_group(None, is_lazy=False) as group:
         try:
             yield
         except Exception as error:

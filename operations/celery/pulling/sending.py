@@ -5,7 +5,7 @@ another once a worker reads that queue.
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Any, TypeVar
 
@@ -44,7 +44,11 @@ class CeleryBroker(Broker):
 
     def count_ready(self, queue: str) -> int:
         def count(producer: Any) -> int:
-            name = queue_name(queue)
+            name, channel = queue_name(queue), producer.channel
+            # Wake-ups have no priority, so one list holds them all. kombu would count four lists.
+            if producer.connection.transport.driver_type == "redis" and not channel.priority(0):
+                with suppress(channel.ResponseError), channel.conn_or_acquire() as client:
+                    return int(client.llen(name))
             return connections.state_of(self.app, producer, name, _own_channel).length
 
         return self._use(count)

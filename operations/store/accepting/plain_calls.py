@@ -1,8 +1,8 @@
 """Inserts Celery calls for their caller, and adjusts them before their messages are published.
 
-Calls without a key, owner or option have a short INSERT of their own. A web process often makes one
-call on a new connection, where PostgreSQL would take longer to plan the statement of ``acceptance``
-than to run the whole view.
+Calls without a key, owner or option are stored by the procedure ``operations_store_calls``, which
+``docs/schema.sql`` shows. PostgreSQL keeps the plan of a procedure's INSERT, also behind a pooler
+and after a project has dropped its connection's prepared statements.
 """
 
 import json
@@ -10,25 +10,35 @@ import uuid
 from collections.abc import Iterable, Sequence
 from datetime import datetime, timedelta
 
+from django.db import OperationalError, ProgrammingError
+
 from operations.store.accepting import new_rows
-from operations.store.database import Row, array, execute, fetch_all
+from operations.store.database import Row, array, execute, fetch_all, fetch_with_begin
 from sekali.conf import conf
 
 #: The columns whose values are copied from the ``Submission`` attribute of the same name.
 COPIED = [*new_rows.COPIED, "deployment", "queue", "canvas"]
 
-#: The types in which the values of a call are passed.
-_TYPES = {
-    "id": "uuid",
-    **dict.fromkeys(("kind", "deployment", "queue", *new_rows.COPIED), "text"),
-    **dict.fromkeys(("payload", "canvas"), "jsonb"),
-    **dict.fromkeys(("run_after", "start", "expires", "due"), "interval"),
-    **dict.fromkeys(("asleep", "send"), "boolean"),
-}
+#: The third argument says whether the transaction can insert a call. With NULL, that is checked.
+_STORE = "CALL operations_store_calls(%(calls)s::jsonb, %(kinds)s::text[], {}, NULL)"
+#: The caller's search path or role may hide the procedure itself, so an empty call tries it in a
+#: savepoint. That is released before the INSERT, and so uses up no transaction id.
+_TRY_AND_STORE = f"""SAVEPOINT sekali;
+CALL operations_store_calls(NULL, NULL, false, NULL);
+RELEASE SAVEPOINT sekali;
+{_STORE.format("NULL")}"""
+_STORE_UNCHECKED = _STORE.format("true")
+UNDO = "ROLLBACK TO SAVEPOINT sekali; RELEASE SAVEPOINT sekali"
+
+
+class CannotInsert(Exception):
+    """The caller's transaction cannot take a call. Nothing has run, and the transaction goes on."""
 
 
 def has_no_control(kinds: str) -> str:
     """Return the SQL condition that no ``KindControl`` may reject or limit calls of ``kinds``.
+
+    ``operations_store_calls`` has the same condition, which only a migration can change.
 
     :param kinds: SQL of the type ``text``. Unless both sides of ``=`` have that type, a new
         connection reads all ``=`` operators from PostgreSQL's catalogue
@@ -41,58 +51,34 @@ def has_no_control(kinds: str) -> str:
 )"""
 
 
-def _insert(value: str, *, source: str, kinds: str) -> str:
-    """Return the statement that inserts calls, unless a ``KindControl`` restricts their tasks.
-
-    Such a control may reject a call or hold it back, which ``acceptance`` must decide.
-
-    :param value: the SQL for a value of a call, with ``{}`` for the value's name
-    """
-    given = {name: f"{value.format(name)}::{type}" for name, type in _TYPES.items()}
-    unchanged = "id", "kind", "payload", "deployment", "queue", "canvas", "asleep"
-    insert = new_rows.insert(
-        **new_rows.PLAIN_CALL,
-        **new_rows.copied(value),
-        **{name: given[name] for name in unchanged},
-        resource="''",
-        rate_key=None,
-        run_after=f"statement_timestamp() + {given['run_after']}",
-        not_before=f"statement_timestamp() + {given['start']}",
-        expires_at=f"statement_timestamp() + {given['expires']}",
-        due_at=f"statement_timestamp() + {given['due']}",
-        sent_at=f"CASE WHEN {given['send']} THEN statement_timestamp() END",
-    )
-    return f"""
-{insert}
-{source} WHERE {has_no_control(kinds)}
-RETURNING created_at
-"""
-
-
-_INSERT_ONE = _insert("%({})s", source="", kinds="%(kind)s::text")
-_RECORD = ", ".join(f"{name} {type}" for name, type in _TYPES.items())
-_INSERT_MANY = _insert(
-    "call.{}",
-    source=f"FROM jsonb_to_recordset(%(calls)s::jsonb) AS call ({_RECORD})",
-    kinds="ANY(%(kinds)s::text[])",
-)
-
-
-def accept(calls: Sequence[Row]) -> datetime | None:
-    """Insert the calls in this order, in one statement.
+def accept(calls: Sequence[Row], *, must_check: bool = False) -> datetime | None:
+    """Insert the calls in this order, in one round trip.
 
     :param calls: the columns of each call, including those from :func:`times`
+    :param must_check: the transaction is a project's, and may be unable to insert a call
     :returns: their ``created_at``; or None if nothing was inserted, because a ``KindControl``
-        restricts one of the tasks
+        restricts one of the tasks. ``acceptance`` must then decide
+    :raises CannotInsert: that check has failed
     """
-    if len(calls) == 1:
-        sql, values = _INSERT_ONE, dict.fromkeys(_TYPES) | calls[0]
-        values |= {name: json.dumps(values[name]) for name in ("payload", "canvas") if values[name]}
+    values = {"calls": json.dumps(calls), "kinds": array({call["kind"] for call in calls})}
+    if must_check:
+        row = _try_and_store(values)
     else:
-        kinds = array({call["kind"] for call in calls})
-        sql, values = _INSERT_MANY, {"calls": json.dumps(calls), "kinds": kinds}
-    rows = fetch_all(sql, values, prepared=True)
-    return rows[0]["created_at"] if rows else None
+        (row,) = fetch_all(_STORE_UNCHECKED, values, prepared=True)
+    if not row["may_insert"]:
+        raise CannotInsert
+    return row["stored_at"]  # type: ignore[no-any-return]
+
+
+def _try_and_store(values: dict[str, str]) -> Row:
+    try:
+        return fetch_with_begin(_TRY_AND_STORE, values)[0]
+    except ProgrammingError as error:
+        try:
+            execute(UNDO, {})
+        except OperationalError:  # the savepoint is gone, so the INSERT itself has failed
+            raise error from error.__cause__
+        raise CannotInsert from None
 
 
 def times(run_after: timedelta | None, expires: timedelta | None, *, can_send: bool) -> Row:
@@ -100,15 +86,14 @@ def times(run_after: timedelta | None, expires: timedelta | None, *, can_send: b
 
     ``run_after`` and ``expires`` both count from now.
     """
-    start = max(run_after or timedelta(0), timedelta(0))
+    start = max(run_after.total_seconds(), 0) if run_after else 0
     send = can_send and not start
-    due = timedelta(seconds=conf.SEKALI_LOST_MESSAGE_AGE) if send else start
-    durations = {"run_after": run_after, "start": start, "expires": expires, "due": due}
-    return {"asleep": bool(start), "send": send} | {
-        name: f"{each.total_seconds():.6f} s"
-        for name, each in durations.items()
-        if each is not None
-    }
+    due = conf.SEKALI_LOST_MESSAGE_AGE if send else start
+    row = {"asleep": bool(start), "send": send, "start": f"{start:.6f} s", "due": f"{due:.6f} s"}
+    for name, duration in ("run_after", run_after), ("expires", expires):
+        if duration is not None:
+            row[name] = f"{duration.total_seconds():.6f} s"
+    return row
 
 
 #: Postpones ``due_at`` for calls that their caller is still to publish. A ``sent_at`` later than

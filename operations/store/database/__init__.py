@@ -108,6 +108,26 @@ def execute(sql: str, parameters: Row, *, prepared: bool = False, indexed: bool 
     return _run(sql, parameters, prepared, indexed).row_count
 
 
+def fetch_with_begin(sql: str, texts: dict[str, str]) -> list[Row]:
+    """Run several statements in a project's transaction, and return the rows of the last one.
+
+    They share one round trip, with the BEGIN if that is still due. Nothing is left in the session.
+
+    :param texts: the parameters, in ASCII
+    """
+    database = connections["default"]
+    with database.wrap_database_errors, deadline.unless_busy():
+        if not _can_bypass_cursor(database, is_own=False):
+            return fetch_all(sql, texts)
+        database.validate_no_broken_transaction()
+        fork_gate.give_way()
+        session = database.connection
+        if "sekali_unprepared" not in vars(session):
+            session.sekali_unprepared = Plans(session)
+        plans: Plans = session.sekali_unprepared
+        return plans.run_unprepared(sql, texts).rows
+
+
 def fetch_first(sql: str, parameters: Row) -> tuple[Any, ...] | None:
     """Run a statement that usually opens a transaction of the project, and return its first row.
 
@@ -282,7 +302,10 @@ def _run(
             prefix = f"{settings}; " if settings else ""
             if indexed and database.autocommit:
                 prefix = INDEXES_ONLY
-            cursor.execute(prefix + sql, parameters)
+            # In the project's pipeline, only the end of a nested block fetches the result.
+            session = database.connection
+            with session.pipeline() if session.pgconn.pipeline_status else nullcontext():
+                cursor.execute(prefix + sql, parameters)
             while raw.nextset():
                 pass
             return Result([] if raw.rownumber is None else raw.fetchall(), raw.rowcount)
@@ -337,6 +360,18 @@ def _plans_of(database: BaseDatabaseWrapper, *, is_first: bool = False) -> Plans
     can_repeat = database.autocommit or is_first
     if not is_own and (database.settings_dict["CONN_MAX_AGE"] == 0 or not can_repeat):
         return None
+    if poolers.is_declared() or not _can_bypass_cursor(database, is_own=is_own):
+        return None
+    session = database.connection
+    if "sekali_plans" not in vars(session):
+        can_prepare = poolers.is_direct(session) and psycopg.capabilities.has_pipeline()
+        session.sekali_plans = Plans(session) if can_prepare else None
+    plans: Plans | None = session.sekali_plans
+    return plans
+
+
+def _can_bypass_cursor(database: BaseDatabaseWrapper, *, is_own: bool) -> bool:
+    """Connect, and return whether a statement may be sent without Django's cursor."""
     if database.connection is None or not is_own:
         # Do what ``cursor()`` does: connect, check the connection's health, and stop a test that
         # may not use the database.
@@ -347,18 +382,11 @@ def _plans_of(database: BaseDatabaseWrapper, *, is_first: bool = False) -> Plans
             database.validate_thread_sharing()
         else:
             database.cursor().close()
-    # Prepare nothing if execute wrappers may rewrite the statement, or if the query log should show
-    # its values. This check comes after connecting, which may add a wrapper.
-    if poolers.is_declared() or database.execute_wrappers or database.queries_logged:
-        return None
-    session = database.connection
-    if session.closed or session.pgconn.pipeline_status:
-        return None
-    if "sekali_plans" not in vars(session):
-        can_prepare = poolers.is_direct(session) and psycopg.capabilities.has_pipeline()
-        session.sekali_plans = Plans(session) if can_prepare else None
-    plans: Plans | None = session.sekali_plans
-    return plans
+    # Execute wrappers may rewrite the statement, and the query log should show its values. This
+    # check comes after connecting, which may add a wrapper.
+    if database.execute_wrappers or database.queries_logged:
+        return False
+    return not (database.connection.closed or database.connection.pgconn.pipeline_status)
 
 
 def persistently(

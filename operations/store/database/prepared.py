@@ -17,7 +17,7 @@ import psycopg
 from psycopg import abc, generators
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.errors import error_from_result
-from psycopg.pq import DiagnosticField, ExecStatus, Format, TransactionStatus
+from psycopg.pq import DiagnosticField, Escaping, ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGresult
 from psycopg.sql import quote
 from psycopg.types.string import StrDumper, StrDumperUnknown
@@ -124,6 +124,27 @@ class Plans:
         begin = self._begin(statements)
         results, error = self._send([self._command(*each) for each in (*begin, *statements)])
         return results[len(begin) :], error
+
+    def run_unprepared(self, sql: str, texts: dict[str, str]) -> Result:
+        """Send a BEGIN that is due and the statements as one query, and return the last result.
+
+        :param texts: the parameters. Both they and ``sql`` must be ASCII
+        """
+        escape = Escaping(self._raw.pgconn).escape_literal
+        literals = {name.encode(): escape(text.encode("ascii")) for name, text in texts.items()}
+        begin = "".join(f"{each.sql};" for each in self._begin([]))
+        query = (begin + sql).encode("ascii") % literals
+        for answer in (answers := self._wait(self._query(query))):
+            if answer.status == ExecStatus.FATAL_ERROR:
+                raise self._error(answer)
+        if (sql, ()) not in self._plans:
+            self._plans[sql, ()] = _Plan(sql, (), Transformer(self._cursor))
+        return self._plans[sql, ()].read(answers[-1])
+
+    def _query(self, query: bytes) -> abc.PQGen[list[PGresult]]:
+        self._raw.pgconn.send_query(query)
+        answers: list[PGresult] = yield from generators.execute(self._raw.pgconn)
+        return answers
 
     def run_if_repeated(self, sql: str, parameters: Row, settings: str) -> Result | None:
         """Run a statement as a prepared one if its parameters are the same as the last time.

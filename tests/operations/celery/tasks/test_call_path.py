@@ -54,7 +54,7 @@ def test_the_round_trips_of_a_call(echo, database, way, age):
         connected_with(HOST="127.0.0.1", PORT=proxy.port, CONN_MAX_AGE=age),
     ):
         connection.settings_dict["CONN_HEALTH_CHECKS"] = False
-        in_transaction = 2 if way == "delay" else 3  # it asks at the call whether it is refused
+        in_transaction = 1 if way == "delay" else 3  # it asks at the call whether it is refused
         for block, expected in (nullcontext, 1), (transaction.atomic, in_transaction):
             round_trips(block, getattr(echo, way))  # a session prepares its statement once
             assert round_trips(block, getattr(echo, way)) - round_trips(block, len) == expected
@@ -218,7 +218,9 @@ def test_a_repeated_insert_tolerates_that_the_first_one_commits_late(echo, proxy
         asked.append(id)
         return None if len(asked) == 1 else find_new(id)
 
-    proxy.reset_after(b"INSERT INTO operations_operation")
+    proxy.reset_after(
+        b"INSERT INTO operations_operation" if key else b"CALL operations_store_calls"
+    )
     with (
         connected_with(CONN_MAX_AGE=0),  # so that the statement is not prepared first
         mock.patch.object(acceptance, "find_new", not_yet_committed),

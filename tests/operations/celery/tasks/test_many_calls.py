@@ -56,7 +56,7 @@ __all__ = ["app", "call", "echo", "rabbit_server", "redis_proxy"]
 
 
 def inserts(queries):
-    return sum("INSERT INTO operations_operation" in query["sql"] for query in queries)
+    return sum("CALL operations_store_calls" in query["sql"] for query in queries)
 
 
 @pytest.mark.quick
@@ -85,7 +85,7 @@ def test_ten_calls_count_as_ten_queries_in_each_transaction(call):
     with CaptureQueriesContext(connection) as queries:
         loop(call, range(10))
     assert inserts(queries) == len(queries) - len(["BEGIN", "COMMIT"]) == 10
-    assert not any("SAVEPOINT" in query["sql"] for query in (*during, *queries))
+    assert len(during) == inserts(during) <= 1
 
 
 def test_a_test_case_runs_the_same_statement_for_each_call(app_with_db):
@@ -94,8 +94,7 @@ def test_a_test_case_runs_the_same_statement_for_each_call(app_with_db):
     with CaptureQueriesContext(connection) as queries:
         for row in ROWS:
             task.delay(row)
-    assert inserts(queries) == len(ROWS)
-    assert not any("SAVEPOINT" in query["sql"] for query in queries)
+    assert inserts(queries) == len(queries) == len(ROWS)
 
 
 def test_a_loop_uses_one_transaction_id(call):
@@ -128,7 +127,8 @@ def test_a_read_only_loop_provokes_no_error_in_the_server(app, echo):
         sql("SET TRANSACTION READ ONLY")
         for row in range(12):
             echo.delay(row)
-    assert (inserts(queries), len(sent(app))) == (0, 12)
+    undone = [query for query in queries if "ROLLBACK TO" in query["sql"]]
+    assert (inserts(queries), undone, len(sent(app))) == (12, [], 12)
 
 
 def stop():

@@ -76,7 +76,11 @@ def test_messages_events_and_signals_are_the_same(app, call, monkeypatch, pages,
         def record(producer, body, **given):
             if "correlation_id" in given:
                 ticket = given["headers"]["sekali"] | {"id": None, "sent": None}
-                seen.append((body, given | {"headers": given["headers"] | {"sekali": ticket}}))
+                headers = given["headers"] | {
+                    "sekali": ticket,
+                    "eta": None,
+                }  # it depends on the clock
+                seen.append((body, given | {"headers": headers}))
             else:
                 seen.append((body["type"], body["uuid"], given["exchange"]))
             return publish(producer, body, **given)

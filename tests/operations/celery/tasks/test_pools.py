@@ -167,7 +167,7 @@ def test_a_call_whose_commit_is_in_doubt_runs_once(site, postgres):
     with site.app() as app:
         tell, accept, results = app.tasks["tell"], plain_calls.accept, []
 
-        def accept_and_die(rows, *, commits):
+        def accept_and_die(rows, *, commits, **_):
             if commits:
                 accept(rows)
             postgres.kill()
