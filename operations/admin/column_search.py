@@ -93,7 +93,8 @@ class ColumnSearch:
         attempts = with_error(Attempt.objects.filter(operation__in=calls), self.text)
         ids = sorted(attempts.values_list("pk", flat=True), reverse=True)
         newest = Attempt.objects.filter(pk__in=ids[:MESSAGES]).select_related("operation")
-        found = {one.operation_id for one in newest.iterator(100) if self._is_error_of(one)}
+        newest = newest.defer("operation__result", "operation__returned")
+        found = {one.operation_id for one in newest.iterator(10) if self._is_error_of(one)}
         if found and len(ids) > MESSAGES:
             self.remarks.append(
                 f"Only the newest {MESSAGES:,} attempts with such a message were read. "

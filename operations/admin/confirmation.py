@@ -15,6 +15,7 @@ from operations.admin.pages import capped, link, show, two_lines
 from operations.admin.read_only import COUNTED, bounded_count, bounded_queries
 from operations.admin.reason_field import ReasonField
 from operations.models import Operation
+from operations.operators import listed_calls
 from operations.operators.bulk_actions.filter_fields import Instant
 from operations.operators.tasks.describing import arguments_line
 from operations.store.controls import kind_names
@@ -65,7 +66,9 @@ def confirm(
     with bounded_queries():
         total = sum(map(bounded_count, tables))
         ids = list(map(str, tables[0].order_by().values_list("pk", flat=True)[:LISTED]))
-        examples = [as_listed(row) for rows in tables for row in rows.order_by()[:SHOWN]]
+        shown = [row for rows in tables for row in rows.order_by()[:SHOWN]]
+        listed_calls.load(row for row in shown if isinstance(row, Operation))
+        examples = [as_listed(row) for row in shown]
     names = ("action", "select_across", "_selected_action")
     selection = [(name, value) for name in names for value in request.POST.getlist(name)]
     # Replace "select all" by the calls' ids if they all fit into the form, so that the action

@@ -98,7 +98,7 @@ class LetterList(StaffView):
         if len(page) > PAGE_SIZE:
             query = urlencode({**letters.as_query(), "before": page[PAGE_SIZE - 1].pk})
             link = request.build_absolute_uri(f"{request.path}?{query}")
-        rows = LetterSummary(page[:PAGE_SIZE], many=True).data
+        rows = LetterSummary.listed(page[:PAGE_SIZE])
         return Response({"results": rows, "next": link})
 
 

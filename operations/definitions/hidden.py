@@ -33,6 +33,8 @@ DEEPEST = 64
 #: An argument of this many characters or more is skipped: no name or key is that long, and
 #: searching for the argument would slow down the admin.
 _QUOTED = 1_000
+#: What a list shows instead of a call's large arguments, and of a message that may quote them.
+TOO_LARGE = "(not listed, since the arguments are large)"
 
 
 class Filter:
@@ -55,6 +57,8 @@ class Filter:
         """
         if row is None:
             return cls(None, payload or {})
+        if payload is None and getattr(row, "is_abridged", False):
+            return _OfAbridged(row)
         payload = row.payload if payload is None else payload
         kept: Filter | None = getattr(row, "kept_filter", None)
         if kept and payload is row.payload:
@@ -254,6 +258,32 @@ class Filter:
         data, fields = json.loads(self._validated).get("data"), shape_of(kind.serializer).fields
         values = (value_of(fields[name], data) for name in kind.personal if name in fields)
         return [value for value in values if value is not drf.empty]
+
+
+class _OfAbridged(Filter):
+    """The filter of a listed call whose arguments were not loaded, so that any value may be hidden.
+
+    It leaves messages out. For anything else it reads the arguments, which the row does not keep.
+    """
+
+    def __init__(self, row: Any) -> None:
+        self._kind, self._row = registry.find(row.kind), row
+
+    def text(self, text: str) -> str:
+        return super().text(text) if hidden_text.is_on() else text and TOO_LARGE
+
+    @cached_property
+    def _stored(self) -> tuple[Any, str | None]:
+        rows = type(self._row).objects.filter(pk=self._row.pk)
+        return rows.values_list("payload", "validated").first() or ({}, None)
+
+    @property
+    def _payload(self) -> Any:
+        return self._stored[0]
+
+    @property
+    def _validated(self) -> str | None:  # type: ignore[override]
+        return self._stored[1]
 
 
 def _keywords_without_text(kwargs: Any) -> Any:

@@ -14,6 +14,7 @@ from operations.management.selecting import limit_of, write_remarks
 from operations.models import Operation
 from operations.observability.durations import local
 from operations.observability.stored_text import storable
+from operations.operators import listed_calls
 from operations.operators.search import argument_search, argument_values
 from operations.operators.search.filter_remarks import HOW_VALUES_MATCH
 from operations.operators.tasks.describing import (
@@ -36,7 +37,8 @@ def write(command: BaseCommand, value: str, options: dict[str, Any]) -> None:
     if not options["operations"]:
         among = among.filter(kind__startswith=CELERY_PREFIX)
     found = find(value, limit=limit_of(options) or LIMIT, among=among, before=options["before"])
-    calls = [Call(row) for row in Operation.objects.filter(pk__in=found.ids).order_by("-pk")]
+    rows = Operation.objects.filter(pk__in=found.ids).order_by("-pk")
+    calls = [Call(row) for row in listed_calls.each(rows)]
     write_remarks(command, argument_search.warnings(value, found.ids))
     if options.get("json"):
         marks = marks_of(call.operation for call in calls)
@@ -72,7 +74,7 @@ def mention_losses(command: BaseCommand, ids: Iterable[uuid.UUID | str]) -> None
     The notes go to stderr, so that the list on stdout keeps its columns.
     """
     marks = marks_of(Operation.objects.filter(pk__in=ids).only("state"))
-    for row in Operation.objects.filter(pk__in=marks).order_by("seq"):
+    for row in listed_calls.each(Operation.objects.filter(pk__in=marks).order_by("seq")):
         command.stderr.write(one_line(f"{_id_of(Call(row))} is done {marks[row.pk]}."), str)
 
 

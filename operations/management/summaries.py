@@ -89,7 +89,7 @@ def last_error(call: Operation) -> str:
         with hidden.applied():
             error = history.ending_of(attempt)
     else:
-        error = hidden.error(call.error or {})
+        error = hidden.error(call.error) if call.error else {}
     return ": ".join(str(error[k]) for k in ("error", "code", "message", "detail") if error.get(k))
 
 

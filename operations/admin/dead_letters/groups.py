@@ -22,6 +22,7 @@ from operations.admin.timeline import timeline
 from operations.definitions.hidden import Filter
 from operations.definitions.printed_times import PrintedOrRelativeTime
 from operations.models import DeadLetter, LetterGroup
+from operations.operators import listed_calls
 from operations.operators.bulk_actions.filter_fields import TypedKindName
 from operations.operators.bulk_actions.letter_filter import LetterFilter, with_error
 from operations.operators.dead_letters import access, groups
@@ -189,6 +190,7 @@ class LetterGroupAdmin(ReadOnlyAdmin):
         self.annotate_page([group])
         letters = summary_rows(LetterFilter(group=signature).letters()).order_by("-pk")
         samples = list(letters[:SAMPLES])
+        listed_calls.load(letter.operation for letter in samples)
         for letter in samples:
             letter.message = redacted(letter.operation, letter.message)
         return show(

@@ -135,7 +135,7 @@ class Command(VerbCommand):
         chosen = _filter(options)
         selecting.write_remarks(self, chosen.remarks_on_ids() + chosen.remarks())
         letters = LetterSummary.rows(chosen.letters()).order_by("-pk")
-        rows = LetterSummary(letters[: max(0, options["limit"])], many=True).data
+        rows = LetterSummary.listed(list(letters[: max(0, options["limit"])]))
         if options["json"]:
             self.stdout.write(json.dumps(rows))
             return

@@ -20,11 +20,13 @@ from operations.definitions import registry
 from operations.definitions.hidden import Filter
 from operations.formats.choices import UNSETTLED, State
 from operations.models import DeadLetter, LetterGroup, LetterGroupHour, Operation
+from operations.operators import listed_calls
 from operations.store.controls import audit
 from operations.store.controls.audit import Author
 from operations.store.database import agenda, execute, fetch_all
 from operations.store.ending import dependency_names
 from operations.store.shared_sql import last_to_run
+from sekali import hidden_text
 from sekali.database import sql_cursor
 
 #: The most changes that one ``count_changes()`` adds to the counters.
@@ -97,13 +99,14 @@ def filtered(rows: list[LetterGroup]) -> list[LetterGroup]:
     newest = DeadLetter.objects.filter(signature=OuterRef("pk")).order_by("-pk")
     stored = LetterGroup.objects.filter(pk__in=[row.pk for row in rows])
     ids = dict(stored.values_list("pk", Subquery(newest.values("operation")[:1])))
-    operations = Operation.objects.only("kind", "payload", "validated").in_bulk(
-        [id for id in ids.values() if id]
-    )
+    operations = Operation.objects.only("kind").in_bulk([id for id in ids.values() if id])
+    listed_calls.load(operations.values())
     for row in rows:
         hidden = Filter.of(operations.get(ids.get(row.pk)))
-        row.message = hidden.text(row.message)
-        row.dependency = dependency_names.shown(row.dependency, hidden.text)
+        # A cause shows its message even if the arguments are large, and reads them for that.
+        as_message = hidden.text if hidden_text.is_on() else hidden.without_values
+        row.message = as_message(row.message)
+        row.dependency = dependency_names.shown(row.dependency, as_message)
     return rows
 
 

@@ -1,6 +1,7 @@
 """The serializers of dead letters, for the REST API and for commands with ``--json``."""
 
 import json
+from collections.abc import Sequence
 from typing import Any
 
 from django.db.models import QuerySet
@@ -11,6 +12,7 @@ from operations.definitions.hidden import Filter
 from operations.formats.choices import Category, LetterState
 from operations.models import Attempt, DeadLetter, LetterGroup
 from operations.observability.redaction import HIDDEN
+from operations.operators import listed_calls
 from operations.operators.dead_letters import effects
 from operations.store.ending import dependency_names
 
@@ -76,9 +78,16 @@ class LetterSummary(serializers.Serializer[Any]):
     @staticmethod
     def rows(letters: QuerySet[DeadLetter]) -> QuerySet[DeadLetter]:
         """Make the queryset load the relations that this serializer shows, but no large columns."""
+        of_call = (f"operation__{name}" for name in listed_calls.LARGE)
         return letters.select_related("operation__owner", "decided_by").defer(
-            "traceback", "body", "headers", "replaced_payload"
+            "traceback", "body", "headers", "replaced_payload", *of_call
         )
+
+    @classmethod
+    def listed(cls, letters: Sequence[DeadLetter]) -> Any:
+        """Return the data of a list's page, whose dead letters come from :meth:`rows`."""
+        listed_calls.load(letter.operation for letter in letters)
+        return cls(letters, many=True).data
 
 
 class AttemptRepresentation(serializers.ModelSerializer[Attempt]):

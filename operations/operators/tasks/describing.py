@@ -6,7 +6,7 @@ from typing import Any
 
 from operations.celery.calls import arguments
 from operations.celery.tasks import declaration, durability
-from operations.definitions.hidden import Filter
+from operations.definitions.hidden import TOO_LARGE, Filter
 from operations.definitions.shortening import SHOWN_LENGTH
 from operations.definitions.value_text import printed
 from operations.formats import celery_kinds
@@ -78,6 +78,8 @@ class Call:
 
 def arguments_line(operation: Operation) -> str:
     """Return the arguments of any call in one line, with hidden values masked."""
+    if operation.is_abridged:
+        return TOO_LARGE
     call = Call.of(operation)
     if call:
         return call.in_line(call.brief)

@@ -8,6 +8,7 @@ from django.db.models import QuerySet
 
 from operations.models import Operation
 from operations.models.requests import Requests
+from operations.operators import listed_calls
 from operations.operators.controls.users import names_of
 
 #: Explains an empty search: a request's row is invisible until its transaction commits.
@@ -54,8 +55,8 @@ def entries(requests: Iterable[Requests], calls: QuerySet[Any] | None = None) ->
     requests = list(requests)
     names = names_of({request.owner for request in requests if not request.caller})
     ids = {id for request in requests for id in request.calls or ()}
-    calls = Operation.objects.defer("result", "returned") if calls is None else calls
-    stored = {call.pk: call for call in calls.filter(pk__in=ids)}
+    rows = (Operation.objects.all() if calls is None else calls).filter(pk__in=ids)
+    stored = {call.pk: call for call in (listed_calls.each(rows) if calls is None else rows)}
     return [
         Entry(
             request,
