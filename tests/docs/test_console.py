@@ -68,6 +68,7 @@ def statuses(email, *groups):
 
 assert statuses("operator@shop.test", "operator") == {200}
 assert statuses("nobody@shop.test") == {403}
+assert "default-src 'self'" in Client().get("/admin/login/")["Content-Security-Policy"]
 with override_settings(AUTHENTICATION_BACKENDS=["django.contrib.auth.backends.ModelBackend"]):
     assert statuses("control@shop.test", "operator") == {500}
 """
