@@ -25,6 +25,12 @@ DIFFERENCES = [
     ("", r"json\.behind_dead$", "read `blocked` instead of `behind_dead`"),
     ("", r"^ROWS: operation\.deployment$", "A new operation records its deployment"),
     ("sekali calls bulk-cancel", '--reason "" .*: exit$', "An empty `--reason` exits with 2"),
+    ("sekali calls bulk-cancel", r"json\.dead$", "the dead calls that a cancel leaves"),
+    (
+        "sekali dead-letters replay",
+        r"^ROWS: operation\.error\.type$",
+        "A call that is discarded from now on has the error type",
+    ),
     ("sekali tasks list", r"^doctor .*json\.queues$", "`doctor`'s check `queues`"),
     (
         "sekali tasks list",
