@@ -27,6 +27,8 @@ _PARAMETERS = (
 class SubmitSchema(AutoSchema):
     """Describes a ``SubmitView``. Its serializer gives the request, and the responses are fixed."""
 
+    view: Any  # a ``SubmitView``, whose module imports this one
+
     def get_tags(self) -> list[str]:
         return [celery_kinds.task_name(self.view.get_kind().name).partition(".")[0]]
 
