@@ -8,6 +8,7 @@ import json
 import os
 import random
 import sys
+from importlib.util import find_spec
 
 import django
 
@@ -20,7 +21,11 @@ from store.operations import app, charge, export, send  # noqa: E402
 from operations import testing  # noqa: E402
 from operations.celery.tasks import declaration  # noqa: E402
 from operations.models import Operation, ReplayRun  # noqa: E402
-from operations.operators.bulk_actions import progress  # noqa: E402
+
+if find_spec("operations.operators"):
+    from operations.operators.bulk_actions import progress
+else:
+    from operations.bulk_actions import progress
 
 SEED, SCENES = 53, 70
 CUSTOMERS, TENANTS = (1, 2, 100, 101), ("acme", "globex")

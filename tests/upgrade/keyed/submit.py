@@ -17,9 +17,9 @@ from django.template import engines
 from django.template.response import TemplateResponse
 from django.test import Client
 from django.urls import path
-from operations.api.keyed import forms
 
 from operations.api import idempotent
+from operations.api.keyed import forms
 
 forms.REPLAY_FOR = timedelta(hours=1)  # the next process needs some seconds to start
 

@@ -10,9 +10,8 @@ from inventory.models import Product
 from operations.models import Operation
 
 try:
-    from operations.submission import submit
-
     from operations.attempts import execute
+    from operations.submission import submit
 except ImportError:
     from operations.executor import execute
     from operations.intake import submit

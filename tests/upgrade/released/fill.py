@@ -16,10 +16,9 @@ if find_spec("operations.executor"):
 
     author = user.pk
 else:
-    from operations.controls.audit import Author
-
     from operations.attempts import executor
     from operations.controls import kind_controls
+    from operations.controls.audit import Author
     from operations.dead_letters import review
     from operations.http import tokens
 

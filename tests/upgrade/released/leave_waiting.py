@@ -4,10 +4,10 @@ from datetime import timedelta
 from decimal import Decimal
 
 from deliveries.operations import count, load, lose, notify, rest, send
-from operations.dispatch.dispatcher import Dispatcher
 
 from operations.attempts import execute
 from operations.broker import get_broker
+from operations.dispatch.dispatcher import Dispatcher
 
 handles = [
     send.enqueue(),

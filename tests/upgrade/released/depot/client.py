@@ -8,13 +8,14 @@ from rest_framework.test import APIClient
 
 from depot import MINOR
 from depot.operations import travel
-from operations.attempts import execute
 from operations.models import Operation
 
 PARCEL = UUID(int=7)
 
 
 def attempt(id):
+    from operations.attempts import execute  # only the earlier release makes attempts here
+
     execute(id, Operation.objects.get(pk=id).kind, process="old/1")
 
 
