@@ -12,3 +12,7 @@ class ReasonField(forms.CharField):
         options.setdefault("help_text", "Recorded in the audit log.")
         widget = forms.Textarea(attrs={"rows": 2})
         super().__init__(max_length=1_000, widget=widget, **options)
+
+
+class ReasonForm(forms.Form):
+    reason = ReasonField()

@@ -113,9 +113,6 @@ class ScheduleAdmin(ScheduleColumns, ScheduleActions, ReadOnlyAdmin):
         box = '<input type="checkbox" name="_selected_action" value="{}" class="action-select" '
         return format_html(box + 'aria-label="Select {}">', value, row.name)
 
-    def definition(self, row: Any) -> str:
-        return self.timetable(row)
-
     def selected(self, request: HttpRequest, _rows: Any, action: str, /) -> list[QuerySet[Any]]:
         in_code, in_table = self._matching(request)
         if request.POST.get("select_across") != "1":

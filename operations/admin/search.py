@@ -59,19 +59,15 @@ class OperationSearchForm(CallFields, SearchForm):
     state = forms.ChoiceField(
         required=False, choices=[(name, name) for name in STATES], widget=forms.HiddenInput
     )
-    state__exact = state  # Django's name for this filter, which old bookmarks use
     parent_step = forms.IntegerField(required=False, widget=forms.HiddenInput)
     before = forms.UUIDField(required=False, widget=forms.HiddenInput)
 
     def __init__(self, data: dict[str, str]) -> None:
-        if "state__exact" in data:
-            data["state"] = data.pop("state__exact")
         data["kind"] = kind_names.resolved(data.get("kind", ""))
         name = data.get("q", "").strip()
         if not data["kind"] and registry.find(celery_kinds.of_task(celery_kinds.task_name(name))):
             data |= {"kind": kind_names.resolved(name), "q": ""}
         super().__init__(data)
-        del self.fields["state__exact"]
         known = {"", *(kind.name for kind in registry.kinds()), *worker_tasks.kinds()}
         choices = kind_names.choices(known, data["kind"])
         self.fields["kind"].widget.choices = [(name, text or "Any") for name, text in choices]

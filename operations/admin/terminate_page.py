@@ -2,7 +2,6 @@
 
 import uuid
 
-from django import forms
 from django.contrib import admin, messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
@@ -10,7 +9,7 @@ from django.shortcuts import get_object_or_404, redirect
 
 from operations.admin.confirmation import as_listed, author_of
 from operations.admin.pages import address, show
-from operations.admin.reason_field import ReasonField
+from operations.admin.reason_field import ReasonForm
 from operations.models import Operation
 from operations.operators.bulk_actions.interventions import NotPossible
 from operations.operators.dead_letters import access
@@ -20,17 +19,13 @@ from operations.store.controls.kind_names import label
 TERMINATE = "operations.terminate_operation"
 
 
-class TerminateForm(forms.Form):
-    reason = ReasonField()
-
-
 def terminate_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
     if request.method == "POST":
         access.require(request.user, TERMINATE, "operation.terminate", f"operation:{id}")
     elif not request.user.has_perm(TERMINATE):
         raise PermissionDenied
     operation = get_object_or_404(Operation, pk=id)
-    form = TerminateForm(request.POST if request.method == "POST" else None)
+    form = ReasonForm(request.POST if request.method == "POST" else None)
 
     def tell(has_stopped: bool, text: str) -> None:
         (messages.success if has_stopped else messages.warning)(request, text)

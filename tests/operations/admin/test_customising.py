@@ -38,7 +38,7 @@ def test_every_list_takes_extra_context(request_of_chief):
     ("base", "model", "columns"),
     [
         (StoredScheduleAdmin, StoredSchedule, (*StoredScheduleAdmin.list_display, "priority")),
-        (ScheduleAdmin, Schedule, ("name", "definition", "status", "last_result")),
+        (ScheduleAdmin, Schedule, ("name", "timetable", "status", "last_result")),
     ],
 )
 def test_a_subclass_may_choose_its_columns(request_of_chief, base, model, columns):

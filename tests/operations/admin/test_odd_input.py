@@ -29,7 +29,7 @@ def test_an_address_with_nul_is_refused(chief: Client) -> None:
     """As a filter of each list, and as the key of each row."""
     for model in filter(admin.site.is_registered, apps.get_models()):
         rows = f"/admin/{model._meta.app_label}/{model._meta.model_name}/"
-        for part in ("?q=a%00b", "?kind=a%00b", "?state__exact=%00", "a%00b/change/"):
+        for part in ("?q=a%00b", "?kind=a%00b", "?state=%00", "a%00b/change/"):
             answer = chief.get(rows + part)
             assert (answer.status_code, "character NUL" in answer.text) == (400, True), rows + part
 

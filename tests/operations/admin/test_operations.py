@@ -114,7 +114,7 @@ def test_scheduled_and_retrying_operations_run_now(chief, remind):
     assert "&lt;b&gt;no paper" in read(chief, f"{LIST}?state=retrying")
     assert "Applied to 2 calls" in confirmation(chief, "run_now", chosen, retrying)()
     testing.drain(raise_errors=False)
-    assert found(chief, state__exact="done") == {chosen}
+    assert found(chief, state="done") == {chosen}
     assert Operation.objects.get(pk=retrying).attempts == 2
     assert "Run now requested" in read(chief, f"{LIST}{chosen}/change/")
 
