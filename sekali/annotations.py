@@ -33,17 +33,17 @@ def resolve(written: Any, namespace: dict[str, Any], *, include_extras: bool = F
     return typing.get_type_hints(holder, namespace, include_extras=include_extras)["value"]
 
 
-def type_hints(owner: Any, *, include_extras: bool = False) -> dict[str, Any]:
+def type_hints(owner: Any) -> dict[str, Any]:
     """Return ``typing.get_type_hints()``, but with ``Any`` for each unresolvable annotation."""
     try:
-        return typing.get_type_hints(owner, include_extras=include_extras)
+        return typing.get_type_hints(owner)
     except NameError:
         hints = {}
     for part in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         namespace = getattr(sys.modules.get(part.__module__), "__dict__", {})
         for name, written in _as_written(part).items():
             try:
-                hints[name] = resolve(written, namespace, include_extras=include_extras)
+                hints[name] = resolve(written, namespace)
             # TypeError comes from ClassVar, which can't be resolved outside its class.
             except (NameError, TypeError):
                 hints[name] = Any

@@ -45,7 +45,6 @@ To add an option to ``@operation``:
 """
 
 from operations.definitions.kind import Kind, Payload, is_kind_name
-from operations.definitions.registry import operation
 from operations.errors import UnknownKind
 
-__all__ = ["Kind", "Payload", "UnknownKind", "is_kind_name", "operation"]
+__all__ = ["Kind", "Payload", "UnknownKind", "is_kind_name"]

@@ -5,7 +5,7 @@ With ``batch``, a call stores one item under the name of the handler's list para
 option.
 
 ``is_item`` says whether the caller stored the argument as an item. It is None if nothing was
-recorded, as in release 0.6, and then the annotation decides.
+recorded, and then the annotation decides.
 """
 
 from typing import Any

@@ -324,23 +324,21 @@ class Writer:
         return encoded
 
 
-def plain(value: Any, limit: int | None = None) -> Any:
+def plain(value: Any) -> Any:
     """Return the value as JSON data that PostgreSQL can store. Secrets are masked.
 
     :raises TypeError: it has no JSON form
     :raises ValueError: it contains NUL, half a surrogate pair, NaN or infinity
-    :raises TooLarge: it is certain to have more than ``limit`` bytes
     """
-    return Writer(limit).plain(value)
+    return Writer().plain(value)
 
 
-def encode(value: Any, limit: int | None = None) -> Any:
+def encode(value: Any) -> Any:
     """Return the value as JSON data from which :func:`decode` restores it with its types.
 
     :raises TypeError: it cannot be restored, such as a function or an open file
-    :raises TooLarge: it is certain to have more than ``limit`` bytes
     """
-    return Writer(limit).encode(value)
+    return Writer().encode(value)
 
 
 def to_text(value: Any, limit: int) -> str:

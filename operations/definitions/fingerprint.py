@@ -23,8 +23,8 @@ from operations.definitions.serializer_fields import MISMATCH, child_of, fields_
 from operations.definitions.task import Task
 from operations.formats.stored_call import StoredCall
 
-#: Fingerprints of version 1 hashed the validated values without defaults. The payloads of that time
-#: held validated values too.
+#: A fingerprint of version 1 is a hash of the validated values without defaults. Its call's payload
+#: holds validated values too.
 FINGERPRINT_VERSION = 2
 
 _HALF = 32

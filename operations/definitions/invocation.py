@@ -133,8 +133,7 @@ def load_result(kind: Kind | None, result: Any, returned: str | None) -> Any:
     """Return what the handler returned, from the columns of :func:`store_result`.
 
     If ``returned`` can't be restored or doesn't fit the return annotation, parse the plain JSON in
-    ``result`` by that annotation. The same applies to rows of earlier releases, which have only
-    that.
+    ``result`` by that annotation. The same applies if ``returned`` is NULL.
     """
     annotation = kind.signature.result if kind and kind.signature else None
     value = result

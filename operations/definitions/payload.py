@@ -6,7 +6,7 @@ A call's row stores the input in two columns:
     What the client sent, with fixed defaults and URL parameters. Operators read and edit this.
 ``validated``
     What the handler receives, as JSON text. The column is empty if the handler can take the payload
-    itself. It is NULL in rows of earlier releases, whose payload represents the validated values.
+    itself. If the column is NULL, the payload represents the validated values.
 
 The main keys of ``validated`` are:
 
@@ -454,7 +454,7 @@ def _refuse_masks(data: Any) -> None:
 
 
 def _load_represented(kind: Kind, row: Any) -> Any:
-    """Return the handler's input from a row that an earlier release stored without ``validated``.
+    """Return the handler's input from a row whose ``validated`` is NULL.
 
     That payload holds the serializer's output, so validators must not transform its values again.
     """

@@ -8,7 +8,7 @@ from dataclasses import replace
 from datetime import timedelta
 from difflib import get_close_matches
 from functools import partial
-from typing import Any, Literal, Unpack, cast
+from typing import Any, Literal, cast
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -149,13 +149,6 @@ def _with_defaults(options: Options) -> dict[str, Any]:
     elif given.get("soft_time_limit", 0) >= hard:
         hard = given["soft_time_limit"] + margin
     return {"soft_time_limit": soft, "time_limit": hard, **given}
-
-
-def operation(
-    name: str, *, serializer: Any = None, **options: Unpack[AllOptions]
-) -> Callable[[Callable[..., Any]], Callable[..., Any]]:
-    """Like :func:`operations.operation`, but leave the function without ``enqueue()``."""
-    return lambda handler: register(name, handler, serializer, options).handler
 
 
 def get(name: str) -> Kind:

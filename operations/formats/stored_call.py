@@ -1,8 +1,8 @@
 """Reads and builds the payload of a Celery call. Apart from SQL, only this module has its keys.
 
 A payload has ``args`` and ``kwargs``, and under ``celery`` the *request*: the headers, the route
-and the canvas, by Celery's own names. Sekali's *notes* are in ``celery["sekali"]``, which rows of
-release 0.4 lack. Any other member is the copy of an argument, for a template such as ``resource``.
+and the canvas, by Celery's own names. Sekali's *notes* are in ``celery["sekali"]``, which a row
+may lack. Any other member is the copy of an argument, for a template such as ``resource``.
 """
 
 import json
@@ -20,8 +20,8 @@ IDENTITY = ("id", "correlation_id", "root_id", "parent_id")
 #: The keys of Celery's request that hold the signatures of the calls that follow this one.
 CANVAS = ("callbacks", "errbacks", "chain", "chord")
 #: The paths at which a ``map()`` or ``starmap()`` call names the task that it loops over. The
-#: second path serves when the arguments are pickled, stored as text or erased. Calls from release
-#: 0.7 have only the first.
+#: second path serves when the arguments are pickled, stored as text or erased. A call may have
+#: only the first.
 LOOP_PATHS = ("kwargs", "task", "task"), (REQUEST, "sekali", "loops_over")
 
 
@@ -45,7 +45,7 @@ class Notes(TypedDict, total=False):
 
 
 class StoredCall:
-    """A view of the payload of any release, which may have been erased or edited by an operator."""
+    """A view of a stored payload, which may have been erased or edited by an operator."""
 
     __slots__ = ("_notes", "payload", "request")
 
@@ -202,8 +202,8 @@ class StoredCall:
     def personal_copies(self, still_named: Iterable[str]) -> Payload:
         """Return the copies of the arguments that were stored as ``personal``.
 
-        Releases before 0.13 did not record which those are. For their calls, return every copy that
-        no current option names, because the removed option may have been ``personal``.
+        Without the note ``personal``, return every copy that no current option names, because the
+        removed option may have been ``personal``.
 
         :param still_named: the parameters that the task's options name today
         """

@@ -67,6 +67,6 @@ class Attempt(PinnedModel):
 
     @property
     def shown_error_type(self) -> str:
-        """The error's type or code. Before 0.13.0, a refusal could store a message as its code."""
+        """The error's type or code. A refusal's stored code may be a message."""
         is_message = self.outcome == Outcome.REFUSED and not hidden_text.is_code(self.error_type)
         return "Refused" if is_message else self.error_type

@@ -86,7 +86,7 @@ class Requests(StoredResponse):
 
     @property
     def line(self) -> str:
-        """The method and path, such as "POST /orders/". Release 0.10.0 stored neither."""
+        """The method and path, such as "POST /orders/". A row may have neither."""
         return f"{self.method} {self.path}" if self.method else "(path not recorded)"
 
     @property

@@ -1,7 +1,6 @@
-"""Stores the state of a bulk action so that release 0.6 ignores bulk actions on calls.
+"""The column for the state of a bulk action.
 
-A dispatcher of 0.6 assumes that every ``ReplayRun`` in the state ``running`` is about dead letters.
-So a bulk action on calls stores its state with a suffix, as in ``running+``. Reading the field
+A bulk action on calls stores its state with a suffix, as in ``running+``. Reading the field
 removes the suffix, and so do the lookups ``exact`` and ``in``.
 """
 

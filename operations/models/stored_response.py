@@ -41,7 +41,7 @@ class StoredResponse(PinnedModel):
     created_at = models.DateTimeField()
     expires_at = models.DateTimeField()
 
-    # The following columns are not set in rows that release 0.10.0 has written.
+    # A row may have no values in the following columns.
     method = models.TextField(null=True)  # noqa: DJ001
     path = models.TextField(  # noqa: DJ001
         null=True, help_text="Without its query and its secret parts."

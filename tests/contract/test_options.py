@@ -176,7 +176,7 @@ def test_a_client_may_cancel_a_call_that_has_begun(jobs, site, cancellable):
 @feature("`retention` and `key_retention`")
 def test_a_key_and_then_its_call_are_pruned(jobs, monkeypatch):
     # An id holds the time of its call, and can't be made older.
-    monkeypatch.setattr(prune, "_first_id_at", lambda _: uuid.UUID(int=2**128 - 1))
+    monkeypatch.setattr(prune, "first_id", lambda _: uuid.UUID(int=2**128 - 1))
     job = jobs.declare(key_retention=HOUR, retention=3 * HOUR)(echo)
     jobs.attempt(jobs.call(job, "pen", using={"key": "one"}))
     for keys_and_calls in [(1, 1), (0, 1), (0, 0)]:

@@ -25,9 +25,8 @@ from operations.store.claiming.rates import SHORTEST_PAUSE
 from operations.store.controls import kind_controls
 from operations.store.database import Row
 from operations.store.waiting import outbox
-from operations.store.waiting.first_due import Fronts, last_starts
+from operations.store.waiting.first_due import Due, Fronts, last_starts
 from operations.store.waiting.messages import Envelope
-from operations.store.waiting.outbox import Due
 from sekali.conf import conf
 
 #: The name under which ``helper_threads`` runs steps that need the operations' broker.

@@ -74,8 +74,8 @@ def time_of(id: uuid.UUID | None) -> datetime | None:
 def _in_queue(name: str) -> Q:
     """Return a condition for the calls in this queue.
 
-    If the column ``queue`` is NULL, use the queue in the payload, where release 0.5 kept it, or
-    else the default queue of the task or operation.
+    If the column ``queue`` is NULL, use the queue in the payload, or else the default queue of the
+    task or operation.
     """
     kinds = [kind.name for kind in registry.kinds() if kind.queue == name]
     of_kind = Q(kind__in=kinds, payload__celery__sekali__queue__isnull=True)

@@ -53,8 +53,8 @@ def followed(row: Row) -> Row:
     """Return a call's columns, with the state and result of its successor, if any.
 
     ``version`` then grows with each change of the successor, and ``open_ids`` has the calls that
-    are left to cancel. A replacement's result stays empty if the task has ``ignore_result``, or ran
-    on a release that showed clients no such result.
+    are left to cancel. A replacement's result stays empty if the task has ``ignore_result``, or its
+    attempt's note lacks ``shows_result``.
     """
     return all_followed([row])[0]
 

@@ -54,7 +54,7 @@ def find_unannounced(kinds: Sequence[str], *, may_unpickle: bool) -> list[Row]:
 
 #: Reserves a dead or cancelled call, so that only this process tells Celery about it. A second
 #: reservation marks the call as announced at once, so there is no third try: an error callback may
-#: have killed the first process. ``is_forgotten`` marks a call of an earlier release that ended
+#: have killed the first process. ``is_forgotten`` marks a call without Sekali's notes that ended
 #: over an hour ago, for which nobody waits any more.
 _RESERVE = f"""
 UPDATE operations_operation AS o

@@ -106,24 +106,23 @@ WHERE step.operation_id = ANY(%(ids)s::uuid[]) AND child.state IN ('pending', 'r
 _BATCH = 1_000
 
 
-def request_cancel(
-    ids: Sequence[uuid.UUID], *, or_dead: bool = False
-) -> tuple[list[uuid.UUID], list[Envelope]]:
+def request_cancel(ids: Sequence[uuid.UUID]) -> tuple[list[uuid.UUID], list[Envelope]]:
     """Cancel the calls that were never claimed, and ask the other open calls to stop.
 
     The children of those calls are treated in the same way.
 
-    :param or_dead: ask dead calls too, so that a replay does not run them
     :returns: those of ``ids`` that were cancelled or asked, and messages to publish
     """
     freed: set[str] = set()
-    return _request_cancel(ids, or_dead, freed), wake_on_commit(freed)
+    return _request_cancel(ids, False, freed), wake_on_commit(freed)
 
 
 def _request_cancel(ids: Sequence[uuid.UUID], or_dead: bool, freed: set[str]) -> list[uuid.UUID]:
     """Do the work of :func:`request_cancel`, and add the cancelled calls' resources to ``freed``.
 
     The caller then wakes each resource once, however many children share it.
+
+    :param or_dead: ask dead calls too, so that a replay does not run them
     """
     with transaction.atomic():
         rows = cancel_where(_CHOSEN, _NEVER_CLAIMED, ids=list(ids))

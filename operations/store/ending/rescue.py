@@ -73,8 +73,7 @@ WORKER_LOST = Failure(
     Category.WORKER_LOST,
     "WorkerLost",
     "The worker stopped unexpectedly while it was running this call.",
-    # The signature is fixed, so that new dead letters are grouped with stored ones. It was computed
-    # from an earlier wording of the message.
+    # The signature is fixed, so that new dead letters are grouped with stored ones.
     signature="1085272ca50f5e1e3c50a0bebc071235e59b896cde69578694210e9ffdc1529b",
 )
 _CLAIM_EXPIRED = replace(
@@ -229,18 +228,15 @@ WITH held AS (
 """
 
 
-def return_claims_of(
-    process: str, *, revoked: bool = False
-) -> tuple[list[Rescued], list[Envelope]]:
+def return_claims_of(process: str) -> tuple[list[Rescued], list[Envelope]]:
     """Make a process's claimed calls pending again, before their handlers have begun.
 
-    No attempt is counted, and none is recorded unless ``revoked`` is true.
+    No attempt is counted or recorded.
 
     :param process: the process's name in ``claimed_by``, with its start time
-    :param revoked: remote control has terminated the process because of its call
     :returns: the calls, and messages to publish
     """
-    return _give_back(process, _TERMINATED, is_recorded=revoked)
+    return _give_back(process, _INTERRUPTED, is_recorded=False)
 
 
 def end_stopped_claims_of(

@@ -22,6 +22,7 @@ from django.utils.module_loading import import_string
 from locks.leases.backends import postgres as leases
 from operations.definitions import registry
 from operations.formats.celery_kinds import CELERY_PREFIX, FOLLOW_UP_KEY
+from operations.store.controls.operation_conditions import first_id
 from operations.store.ended import removal
 from operations.store.ending import unreported
 from operations.store.housekeeping import further, ledger_totals
@@ -268,7 +269,7 @@ def _searches(grace: float = 0) -> Iterator[tuple[str, dict[str, Any]]]:
 
     def older_than(retention: float, **parameters: list[str]) -> dict[str, Any]:
         retention += grace
-        ids = {"after": uuid.UUID(int=0), "accepted_before": _first_id_at(time.time() - retention)}
+        ids = {"after": uuid.UUID(int=0), "accepted_before": first_id(time.time() - retention)}
         parameters["blockable_kinds"] = registry.blockable()
         return {**ids, "retention": retention, "batch": BATCH, **parameters}
 
@@ -333,11 +334,3 @@ def _delete(sql: str, **parameters: Any) -> int:
             },
         )
         return int(cursor.rowcount)
-
-
-def _first_id_at(moment: float) -> uuid.UUID:
-    """Return the smallest UUIDv7 of a moment. Such an id begins with 48 bits of milliseconds.
-
-    :param moment: seconds since 1970
-    """
-    return uuid.UUID(int=max(0, int(moment * 1000)) << 80)

@@ -56,8 +56,3 @@ def renew_by_holder(holders: Mapping[str, uuid.UUID]) -> None:
     """
     claims = {"ids": array(holders.values()), "holders": array(holders)}
     execute(_RENEW_BY_HOLDER, claims | {"ttl": conf.SEKALI_CLAIM_TTL})
-
-
-def renew(claim: ClaimedRow) -> bool:
-    """Renew one claim. Return False if the claim is lost."""
-    return bool(renew_all([claim]))

@@ -8,12 +8,12 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable
 from datetime import UTC, datetime
+from typing import NamedTuple
 
 from operations.store.claiming.next_up import TENANT
 from operations.store.cutoff import COSTLY, FUTILE_VISITS, Cutoff
 from operations.store.database import agenda, array, fetch_all
 from operations.store.shared_sql import IS_DUE, RUNNING
-from operations.store.waiting.outbox import Due
 from sekali.conf import conf
 
 #: Selects the first due call for each of ``kinds``. ``futile_visits`` is a running total of the
@@ -52,6 +52,17 @@ _LONG_AGO = datetime.min.replace(tzinfo=UTC)
 def last_starts() -> dict[str, datetime]:
     """Return the latest start of each task or operation that is running or has just run."""
     return {row["kind"]: row["started_at"] for row in fetch_all(_LAST_STARTS, {}, indexed=True)}
+
+
+class Due(NamedTuple):
+    """Says that an operation has due calls, which a worker could pull.
+
+    :param front: the first call's position in the index, which advances as workers take calls
+    :param seen_at: when that was read, by the database's clock
+    """
+
+    front: tuple[int, str, int]
+    seen_at: datetime
 
 
 class Fronts:

@@ -7,9 +7,7 @@ such a call. At its ``due_at``, the message may have been lost.
 
 import uuid
 from collections.abc import Callable, Collection, Iterable, Sequence
-from datetime import datetime
 from functools import partial
-from typing import NamedTuple
 
 from operations.definitions import Kind, registry
 from operations.store.accepting import deployments
@@ -124,47 +122,6 @@ RETURNING id
 def run_now(ids: Iterable[uuid.UUID]) -> list[uuid.UUID]:
     """End the delay of calls that are scheduled or wait for a retry, and return their ids."""
     return [row["id"] for row in fetch_all(RUN_NOW, {"ids": list(ids)})]
-
-
-#: Selects the first due call of each task or operation. The query jumps through the index from
-#: ``kind`` to ``kind``, so neither idle tasks nor a long backlog cost time.
-DUE_KINDS = f"""
-WITH RECURSIVE unsent(name) AS (
-    SELECT ''::text
-    UNION ALL
-    SELECT (
-        SELECT kind FROM operations_operation
-        WHERE {IS_READY} AND sent_at IS NULL AND kind > name ORDER BY kind LIMIT 1
-    )
-    FROM unsent WHERE name IS NOT NULL
-)
-SELECT name, first.*, statement_timestamp() AS seen_at FROM unsent CROSS JOIN LATERAL (
-    SELECT priority * -1 AS rank, {TENANT} AS tenant, seq FROM operations_operation
-    WHERE kind = name AND NOT parked AND {IS_DUE} ORDER BY rank, tenant, seq LIMIT 1
-) AS first
-"""
-
-
-class Due(NamedTuple):
-    """Says that a task or operation has due calls, which a worker could pull.
-
-    :param front: the first call's position in the index, which advances as workers take calls
-    :param seen_at: when that was read, by the database's clock
-    """
-
-    front: tuple[int, str, int]
-    seen_at: datetime
-
-
-def due() -> dict[str, Due]:
-    """Return the first due call's position for each task or operation that has such a call.
-
-    Calls that wait for their resource, or for a message of their own, don't count.
-    """
-    return {
-        row["name"]: Due((row["rank"], row["tenant"], row["seq"]), row["seen_at"])
-        for row in fetch_all(DUE_KINDS, {}, indexed=True)
-    }
 
 
 #: Marks the chosen calls as sent, if they are still due. A call may have had an attempt since it

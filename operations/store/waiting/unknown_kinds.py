@@ -20,7 +20,6 @@ from operations.store.accepting.deployments import IS_OURS
 from operations.store.database import fetch_all, fetch_one
 from operations.store.database.index_order import fetch_in_index_order
 from operations.store.ending import stored_wait
-from operations.store.ending.ending_types import Failure
 from operations.store.shared_sql import BACKLOG, BLOCKED_BY_DEAD, IS_READY
 from operations.store.waiting import undeliverable
 from operations.store.waiting.delivery import ONE_MORE_UNCLAIMED
@@ -57,11 +56,11 @@ OR %(id)s IS NULL AND o.id = ANY(ARRAY(
 """
 
 
-def give_up(kind: str, id: uuid.UUID | None = None, failure: Failure | None = None) -> GivenUp:
+def give_up(kind: str, id: uuid.UUID | None = None) -> GivenUp:
     """Make dead letters of calls that waited too long: the call ``id``, or those of ``kind``."""
     return undeliverable.give_up(
         f"NOT {_IS_TASK} AND ({_HAS_WAITED_TOO_LONG})",
-        failure or undeliverable.failure("UnknownKind", f"No worker knows the kind {kind!r}."),
+        undeliverable.failure("UnknownKind", f"No worker knows the kind {kind!r}."),
         id=id,
         kind=kind,
         blockable_kinds=registry.blockable(),
@@ -104,15 +103,14 @@ def postpone(id: uuid.UUID, kind: str) -> bool | None:
     return None if row is None else bool(row["too_long"])
 
 
-def defer(id: uuid.UUID, kind: str, failure: Failure | None = None) -> GivenUp | None:
+def defer(id: uuid.UUID, kind: str) -> GivenUp | None:
     """Postpone a call whose message no worker could use, or make it dead if it has waited too long.
 
-    :param failure: the reason for the dead letter, if that is not the unknown ``kind``
     :returns: None if no call has this id and ``kind``
     """
     if (too_long := postpone(id, kind)) is None:
         return None
-    return give_up(kind, id, failure) if too_long else GivenUp(0, [])
+    return give_up(kind, id) if too_long else GivenUp(0, [])
 
 
 def _kinds_where(condition: str) -> str:

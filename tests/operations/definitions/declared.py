@@ -6,7 +6,8 @@ from typing import Any
 from django.db.models.functions import Now
 from rest_framework import serializers
 
-from operations.definitions import Kind, operation, registry
+from operations import operation
+from operations.definitions import Kind, registry
 from operations.models import Operation
 from operations.running.attempts import execute
 

@@ -12,14 +12,13 @@ from django.utils import timezone
 from rest_framework import serializers
 
 from operations import NotReady, Refused, operation, testing
-from operations.formats.choices import Category
 from operations.models import DeadLetter, Operation
 from operations.operators.dead_letters import review
 from operations.operators.diagnostics.figures import history
 from operations.store.claiming import claims
 from operations.store.controls.audit import Author
 from operations.store.ending import cancellation, rescue, settlement
-from operations.store.ending.ending_types import Failure, Refusal
+from operations.store.ending.ending_types import Refusal
 from operations.store.waiting import unknown_kinds
 from tests.operations.running.attempts.running import failures, row, write, written
 
@@ -126,7 +125,7 @@ def test_a_lost_worker_creates_it(export, told, settings):
 def test_it_is_created_for_an_operation_that_was_never_claimed(export, told):
     (handle,) = export.enqueue_many([{"total": Decimal(1)}])
     Operation.objects.update(kind="t.old", deferred_since=timezone.now() - timedelta(days=1))
-    unknown_kinds.give_up("", handle.id, Failure(Category.UNROUTABLE, "UnknownKind", ""))
+    unknown_kinds.give_up("", handle.id)
     testing.drain()
     assert [error["category"] for *_, error in told] == ["unroutable"]
 

@@ -62,7 +62,7 @@ def test_as_an_argument_the_result_of_a_step_and_a_result(make):
     testing.drain()
     assert not failures()
     assert [each._length for each in handle.wait(0)] == [1] * 3
-    restored = encoding.decode(encoding.encode(make(), 1000))
+    restored = encoding.decode(encoding.Writer(1000).encode(make()))
     assert (restored.title, restored.lines) == ("a!", {"sums": ["total"]})
 
 
@@ -75,7 +75,7 @@ class Shelf(pydantic.BaseModel):
 
 
 def test_a_model_may_contain_one_that_cannot_be_copied():
-    shelf = encoding.decode(encoding.encode(Shelf(invoices=[Invoice(gross=1)]), 1000))
+    shelf = encoding.decode(encoding.Writer(1000).encode(Shelf(invoices=[Invoice(gross=1)])))
     assert shelf._first is shelf.invoices[0]
 
 
@@ -102,6 +102,6 @@ def test_a_request_is_validated_again_if_its_private_attributes_cannot_be_stored
 
 
 def test_they_are_kept_if_they_fit_and_fields_still_count():
-    assert encoding.decode(encoding.encode(with_cache([1]), 1000))._cache == [1]
+    assert encoding.decode(encoding.Writer(1000).encode(with_cache([1])))._cache == [1]
     with pytest.raises(encoding.TooLarge):
         encoding.to_text(Report(title="x" * 1000), 1000)

@@ -6,7 +6,8 @@ from typing import Any
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from operations.definitions import UnknownKind, operation, registry
+from operations import operation
+from operations.definitions import UnknownKind, registry
 from tests.operations.definitions.declared import Input, declare
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]

@@ -504,6 +504,6 @@ def test_a_huge_signal_or_result_of_a_step_is_refused(db, make):
 def test_counting_refuses_nothing_that_fits(item):
     value = {"a": [item] * 100}
     size = len(json.dumps(value, separators=(",", ":")))
-    assert encoding.plain(value, size) == encoding.encode(value, size) == value
+    assert encoding.Writer(size).plain(value) == encoding.Writer(size).encode(value) == value
     with pytest.raises(encoding.TooLarge):
-        encoding.plain(value, size // 2)
+        encoding.Writer(size // 2).plain(value)

@@ -20,9 +20,10 @@ from operations.store.controls.load_shedding import LoadShedding
 from operations.store.ending import deferral, rescue, settlement
 from operations.store.ending.ending_types import Done
 from operations.store.housekeeping import prune
-from operations.store.waiting import outbox, unknown_kinds
+from operations.store.waiting import unknown_kinds
+from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import accept, owner
-from tests.operations.store.steps import FAILURE, RETENTION
+from tests.operations.store.steps import RETENTION
 from tests.operations.store.strict_kind import (
     KIND,
     accept_one,
@@ -112,13 +113,13 @@ def test_waiting_for_an_operator_is_no_waiting_for_the_resource() -> None:
     long_ago = Now() - timedelta(days=2)
     kill(first)
     Operation.objects.filter(id__in=(second, third)).update(deferred_since=long_ago)
-    unknown_kinds.give_up("", second, FAILURE)
+    unknown_kinds.give_up("", second)
     assert deferral.set_aside(second, KIND) is not None
     assert due() == []
     for waiting in Operation.objects.filter(id__in=(second, third)):
         assert (waiting.state, waiting.deferrals, waiting.deferred_since) == ("pending", 0, None)
         assert waiting.parked
-    assert outbox.due() == {}
+    assert Fronts().due([KIND]) == {}
 
 
 def test_kinds_without_order_on_the_same_resource_are_not_blocked() -> None:

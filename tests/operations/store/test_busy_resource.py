@@ -15,7 +15,7 @@ from operations.store.ending.ending_types import Done
 from operations.store.waiting import unknown_kinds
 from tests.lab.accepting import accept, operator, owner
 from tests.lab.services import ValkeyServer
-from tests.operations.store.steps import FAILURE, RETENTION, claim, state_of
+from tests.operations.store.steps import RETENTION, claim, state_of
 from tests.operations.store.strict_kind import KIND as STRICT
 from tests.operations.store.strict_kind import accept_one, due, kill
 
@@ -29,7 +29,7 @@ LONG_AGO = Now() - timedelta(days=2)
     [
         lambda id: (cancellation.cancel(id, owner=owner(), versions=None) or ({}, None))[1],
         lambda id: cancellation.cancel_for_operator([id])[1],
-        lambda id: unknown_kinds.give_up("", id, FAILURE).woken,
+        lambda id: unknown_kinds.give_up("", id).woken,
     ],
     ids=["cancel", "operator", "expire"],
 )

@@ -128,15 +128,15 @@ def test_control_without_the_guard_a_worker_that_lost_its_claim_commits(
 def test_a_heartbeat_extends_only_its_own_claim_and_only_for_a_time():
     id = accept(publish=False)
     first = claim(id).row
-    assert heartbeats.renew(first)
+    assert heartbeats.renew_all([first])
     expire(id)
     assert rescue.rescue_expired() == ([], [])
     rescue.return_claims_of("node/1.1")
     second = claim(id, by="node/2.2#b").row
     expire(id)
-    assert not heartbeats.renew(first)
+    assert not heartbeats.renew_all([first])
     assert not claims.is_running(id, second.claimed_by)
-    assert heartbeats.renew(second)
+    assert heartbeats.renew_all([second])
     assert claims.is_running(id, second.claimed_by)
     Heartbeat.objects.update(expires_at="2020-01-01T00:00:00Z")
     assert [rescued.id for rescued in rescue.rescue_expired()[0]] == [id]

@@ -65,7 +65,7 @@ def test_only_the_last_decision_lets_the_next_one_run() -> None:
     """With two dead ones before it."""
     first, second, third = accept_one(), accept_one(), accept_one()
     Operation.objects.filter(pk=second).update(deferred_since="2020-01-01T00:00:00Z")
-    unknown_kinds.give_up("", second, FAILURE)
+    unknown_kinds.give_up("", second)
     kill(first)
     assert due() == []
     assert discard(first) == "discarded"

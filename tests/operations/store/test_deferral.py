@@ -12,6 +12,7 @@ from operations.store.ended import dead_letters
 from operations.store.ending import cancellation, deferral, settlement
 from operations.store.ending.ending_types import Defer, Retry
 from operations.store.waiting import outbox, unknown_kinds
+from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import accept, backlog, owner
 from tests.operations.store.steps import FAILURE, RETENTION, claim
 
@@ -82,7 +83,7 @@ def test_one_dispatcher_that_knows_the_kind_by_an_alias_keeps_it_alive(monkeypat
         def renamed() -> None: ...
 
         assert unknown_kinds.expire() == 0
-        assert len(outbox.enqueue_due(list(outbox.due()), 10)) == 1
+        assert len(outbox.enqueue_due(list(Fronts().due(["test.old"])), 10)) == 1
     assert unknown_kinds.expire() == 0
 
 

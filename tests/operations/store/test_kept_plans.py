@@ -50,7 +50,7 @@ def make_attempts() -> None:
         assert reading.exists(waiting, "scripted.split")
         assert deferral.set_aside(waiting, "scripted.split") is not None
         assert cancellation.cancel(waiting, owner=owner(), versions=None) is not None
-        heartbeats.renew(held.row)
+        heartbeats.renew_all([held.row])
         claims.fence(held.row)
         if isinstance(ending, Defer):
             deferral.defer(held.row, ending)

@@ -20,6 +20,7 @@ from operations.store.claiming import claims
 from operations.store.claiming.candidates import Candidates
 from operations.store.running import steps
 from operations.store.waiting import outbox
+from operations.store.waiting.first_due import Fronts
 from tests.lab.waiting import wait_until
 from tests.operations.running.attempts.running import attempt, elsewhere, row, sql
 from tests.operations.store.steps import in_thread
@@ -116,7 +117,7 @@ def test_the_earlier_start_of_a_unique_value_wins(index):
     handle = index.using(run_after=timedelta(days=1)).enqueue(1)
     index.using(run_after=timedelta(days=2)).enqueue(1)
     assert row(handle).not_before - row(handle).created_at < timedelta(days=1, hours=1)
-    assert outbox.due() == {}
+    assert Fronts().due(["t.index"]) == {}
     assert index.enqueue(1).id == handle.id
     assert [message.id for message in outbox.enqueue_due(["t.index"], 1)] == [handle.id]
     assert attempt(handle).state == "done"

@@ -8,6 +8,7 @@ from operations.operators.diagnostics.doctor.work import check_time_limits
 from operations.store.claiming import next_up
 from operations.store.ending import rescue
 from operations.store.waiting import outbox
+from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import backlog, owner
 from tests.lab.query_plans import explained
 
@@ -34,7 +35,7 @@ def test_kinds_on_one_resource_do_not_slow_each_other(dead: bool) -> None:
     # Most of this is for parking, which writes each row once.
     assert sum(statement.pages for statement in statements) < 30 * 2 * WAITING
     assert sent.kind == "scripted.local"
-    assert outbox.due() == {}
+    assert Fronts().due(KINDS) == {}
 
 
 @pytest.mark.usefixtures("database")

@@ -32,6 +32,7 @@ from operations.store.ending import deferral, settlement
 from operations.store.ending.ending_types import Done, Retry
 from operations.store.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.waiting import outbox, unknown_kinds
+from operations.store.waiting.first_due import Fronts
 from operations.testing import drain
 from tests.lab.accepting import operator
 from tests.lab.query_plans import explained
@@ -312,7 +313,7 @@ def test_nothing_dies_of_waiting_for_a_rate(rate_key, settings):
     assert claim(second, KIND) is None
     deferral.set_aside(second, KIND)
     Dispatcher(get_broker()).run(lambda _: True)
-    unknown_kinds.give_up("", second, FAILURE)
+    unknown_kinds.give_up("", second)
     an_hour_passes()
     assert work() == [second]
 
@@ -343,7 +344,7 @@ def test_a_throttled_key_sleeps_and_lets_others_pass():
     job = declare(rate="2/h", rate_key="{account}")
     *busy, other = many(job, "aaaaab")
     assert work() == [*busy[:2], other]
-    assert outbox.due() == {}
+    assert Fronts().due([KIND]) == {}
     assert claim(busy[2], KIND) is None
     (reason,) = waiting.reasons(Operation.objects.get(pk=busy[2]))
     assert reason.text == "its key 'a' has used up the rate 2/h"

@@ -35,7 +35,7 @@ def test_settle_needs_the_epoch_and_writes_nothing_without_it() -> None:
             settlement.settle(stale.row, ending, retention=RETENTION)
     with pytest.raises(ClaimLost):
         deferral.defer(stale.row, Defer(1, "", began=True))
-    assert not heartbeats.renew(stale.row)
+    assert not heartbeats.renew_all([stale.row])
     assert state_of(id) == "running"
     assert Effect.objects.count() == 0
     assert Attempt.objects.get().outcome == "lost"
@@ -82,7 +82,7 @@ def test_a_key_is_kept_for_the_whole_retention_after_the_end(waited, ran):
         lambda row: settlement.settle(row, Done(None), retention=RETENTION),
         lambda row: settlement.settle(row, Retry(FAILURE, 60), retention=RETENTION),
         lambda _: rescue.rescue_claims_of("node/1.1"),
-        lambda _: rescue.return_claims_of("node/1.1", revoked=True),
+        lambda _: rescue.end_stopped_claims_of("node/1.1", revoked=True),
     ],
 )
 def test_the_history_says_since_when_the_attempt_could_have_started(end):

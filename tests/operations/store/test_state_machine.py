@@ -137,7 +137,7 @@ class Life(RuleBasedStateMachine):
         """A heartbeat, which tells a worker whether it still has its claim."""
         if claim := self.claims.get(worker):
             held = Operation.objects.filter(pk=claim.id, state="running", epoch=claim.epoch)
-            assert heartbeats.renew(claim.row) == held.exists()
+            assert bool(heartbeats.renew_all([claim.row])) == held.exists()
 
     @precondition(lambda self: self.claims)
     @rule(worker=WORKERS)

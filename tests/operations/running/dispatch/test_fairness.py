@@ -16,6 +16,7 @@ from operations.store.claiming.candidates import FEW
 from operations.store.ending import settlement
 from operations.store.ending.ending_types import Done
 from operations.store.waiting import outbox
+from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until
@@ -75,7 +76,7 @@ def test_choosing_does_not_read_the_backlog(database, analyzed, spread):
     Operation.objects.update(**spread)
     backlog(0, analyze=analyzed)
     with explained() as statements:
-        assert list(outbox.due()) == [KIND]
+        assert list(Fronts().due([KIND])) == [KIND]
         assert len(next_ids(20)) == 20
     assert [statement for statement in statements if statement.rows > 100] == []
 

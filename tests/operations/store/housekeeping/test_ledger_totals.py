@@ -148,7 +148,7 @@ def test_pruning_changes_no_total(monkeypatch: pytest.MonkeyPatch) -> None:
     before = ledger_totals.totals()
     assert before["dead_letters"] == {(KIND, "bug"): 1}
     monkeypatch.setattr(conf, "SEKALI_OPERATION_RETENTION", 0.001)
-    monkeypatch.setattr(prune, "_first_id_at", lambda _: uuid.UUID(int=2**128 - 1))
+    monkeypatch.setattr(prune, "first_id", lambda _: uuid.UUID(int=2**128 - 1))
     with connection.cursor() as cursor:
         cursor.execute("UPDATE operations_idempotencyrecord SET expires_at = created_at")
     assert prune.prune()["operations"] == 2
@@ -162,7 +162,7 @@ def test_no_row_is_pruned_that_is_not_in_the_totals(
     """While an older transaction runs, the rows wait for the next pruning."""
     end_one()
     monkeypatch.setattr(conf, "SEKALI_OPERATION_RETENTION", 0.001)
-    monkeypatch.setattr(prune, "_first_id_at", lambda _: uuid.UUID(int=2**128 - 1))
+    monkeypatch.setattr(prune, "first_id", lambda _: uuid.UUID(int=2**128 - 1))
     with connection.cursor() as cursor:
         cursor.execute("UPDATE operations_idempotencyrecord SET expires_at = created_at")
     assert prune.prune()["operations"] == 0

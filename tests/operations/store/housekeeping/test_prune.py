@@ -123,7 +123,7 @@ def test_an_operation_goes_with_its_children_when_its_time_is_over(
     end(letter, Done(None))
     kept = accept(publish=False)
     end(kept, Done(None))
-    monkeypatch.setattr(prune, "_first_id_at", lambda _: kept)
+    monkeypatch.setattr(prune, "first_id", lambda _: kept)
     age(2 * conf.SEKALI_OPERATION_RETENTION)
     pruned = prune.prune()
     assert (pruned["keys"], pruned["operations"]) == (10, 9)
