@@ -127,6 +127,11 @@ def _add_part(backend: Any, celerys: Callable[..., Any], *args: Any, **options: 
     celerys(*args, **options)
     task = backend.app.current_worker_task
     if task and (mark := _mark_of(backend, task.request)):
+        if connection.in_atomic_block:
+            # A rollback must undo the count together with the added call. Celery's own count then
+            # stays too high, so the dispatcher finishes the chord.
+            chords.add_part(_chord(mark, task))
+            return
         with recording.outage_logged(task.name):
             recording.now(partial(chords.add_part, _chord(mark, task)))
             return

@@ -211,10 +211,11 @@ def close(id: str, state: Literal["sent", "refused"]) -> None:
 
 
 #: An SQL condition: the dispatcher may finish the chord, because nobody else has and no call of its
-#: header is running. The worker of a running call may have finished the chord during a database
-#: outage. That worker records this before it stores the call's outcome.
+#: header is left. The worker of a running call may have finished the chord during a database
+#: outage. That worker records this before it stores the call's outcome. A pending call may be an
+#: added part that has outlived the rollback of its count.
 _IS_ABANDONED = f"{_IS_UNFINISHED} AND NOT " + _HAS_CALL.format(
-    f"o.state = 'running' AND {_IS_PART}"
+    f"o.state IN ('pending', 'running') AND {_IS_PART}"
 )
 _OVERDUE = f"""
 SELECT id, task FROM operations_chord AS c

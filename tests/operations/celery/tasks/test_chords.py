@@ -1,5 +1,6 @@
 """When every part of a chord has succeeded, its body runs once, with the results in order."""
 
+from contextlib import nullcontext
 from io import StringIO
 from unittest import mock
 from uuid import uuid4
@@ -9,6 +10,7 @@ from celery import chain, chord, group
 from celery.app.task import Context
 from celery.exceptions import ChordError
 from django.core.management import call_command
+from django.db import transaction
 from django.db.models.functions import Now
 from django.utils import translation
 
@@ -18,11 +20,12 @@ from operations.celery.canvas import overdue, recording, status_text
 from operations.celery.canvas.body import Body
 from operations.models import Chord, ChordPart, DeadLetter, Operation
 from operations.store.controls import kind_controls
+from operations.store.database.dedicated import dedicated
 from operations.store.ended import task_results
 from operations.store.ending import chords
 from tests.lab.accepting import operator
 from tests.operations.celery.tasks import declare
-from tests.operations.celery.tasks.canvas_app import tasks
+from tests.operations.celery.tasks.canvas_app import Tasks, tasks
 from tests.operations.celery.tasks.echo_app import take
 
 pytestmark = pytest.mark.slow
@@ -156,6 +159,36 @@ def test_the_body_waits_for_an_added_part(tasks, broker):
     testing.drain(skip_waits=True)
     tasks.work()
     assert [sorted(results) for results in tasks.bodies] == [["b", "first", "late"]]
+
+
+@pytest.mark.parametrize("is_atomic", [True, False])
+@pytest.mark.parametrize("transactional", [True, False])
+def test_the_body_waits_only_for_added_parts_that_outlive_a_rollback(
+    durable_app, database, broker, monkeypatch, is_atomic, transactional
+):
+    durable_app.conf.result_backend = broker.url
+    tasks = Tasks(durable_app)
+    # A worker counts parts on a connection of its own.
+    monkeypatch.setattr(recording, "now", lambda write: dedicated()(write)())
+    early = declare(tasks.app, lambda: "x", name="early", sekali={"transactional": transactional})
+
+    def add(task):
+        with nullcontext() if is_atomic else transaction.atomic():
+            if not task.request.retries:
+                task.add_to_chord(early.si().set(countdown=100))
+                raise KeyError
+            task.add_to_chord(tasks.part.si("c"))
+        return "a"
+
+    retried = {"autoretry_for": [KeyError], "default_retry_delay": 0}
+    first = declare(tasks.app, add, bind=True, sekali={"atomic": is_atomic}, **retried)
+    chord([first.s(), tasks.part.si("b")], tasks.body.s()).delay()
+    tasks.work()
+    testing.drain(skip_waits=True)
+    tasks.work()
+    assert [sorted(results) for results in tasks.bodies] == [
+        [*("abc" if transactional else "abcx")]
+    ]
 
 
 def test_an_overdue_body_has_the_context_of_its_parts(tasks, broker, settings):
