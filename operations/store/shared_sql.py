@@ -133,7 +133,7 @@ RELEASED = "throttled = NULL, asleep = false, due_at = statement_timestamp()"
 #: The room that a declared rate has for ``key``; see ``rates``, which also has the parameters.
 ROOM_OF_KEY = "operations_room(%(rate_of)s, key, %(taker)s, %(starts)s::int, %(period)s, false)"
 
-#: The queue of a Celery call ``o``. Release 0.5 has it only in the payload.
+#: The queue of a Celery call ``o``. An old row has it only in the payload.
 QUEUE = """CASE WHEN starts_with(o.kind, 'celery:')
     THEN COALESCE(o.queue, o.payload #>> '{celery,sekali,queue}') END"""
 

@@ -110,7 +110,7 @@ class Message:
 
     @classmethod
     def stored(cls, task: Any, payload: dict[str, Any]) -> "Message":
-        """Build a message from a payload of this release, or of an earlier one."""
+        """Build a message from a stored call's payload."""
         call = StoredCall(payload)
         request = call.headers()
         for name, text in call.packed.items():

@@ -520,8 +520,8 @@ def _celery_parameters(parameters: Row) -> Row:
 def _key_parameters(owner: Any, scope: str, key: str | None) -> dict[str, Any]:
     """Return the parameters that identify the record of an idempotency key.
 
-    Earlier releases need the unique constraint on (owner, kind, key). So a key with a scope or
-    without an owner puts both into ``key_scope``, which has its own constraint.
+    The unique constraint on (owner, kind, key) covers no key with a scope or without an owner.
+    Such a key puts both into ``key_scope``, which has its own constraint.
     """
     if owner is not None and not scope:
         return {"key": key, "key_owner": owner, "key_scope": ""}

@@ -87,7 +87,6 @@ def _resend() -> None:
     from operations.store.waiting.first_due import Fronts
 
     _replace(outbox, "unmark_overdue", lambda *_: 0)
-    _replace(outbox, "due", dict)
     _replace(Fronts, "due", lambda *_: {})
 
 

@@ -15,6 +15,7 @@ from operations.store.ending import deferral, settlement
 from operations.store.ending.cancellation import request_cancel
 from operations.store.ending.ending_types import Done
 from operations.store.waiting import outbox
+from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import backlog
 from tests.lab.query_plans import explained
 from tests.lab.scripted.operations import local
@@ -154,7 +155,7 @@ def test_parked_operations_cost_the_dispatcher_nothing():
         Operation.objects.update(due_at=Now())
         assert due() == []
         sql("VACUUM ANALYZE operations_operation")
-        return pages(outbox.due)
+        return pages(lambda: Fronts().due([LOCAL, "scripted.fifo"]))
 
     assert cost(200) + 10 > cost(2_000)
 

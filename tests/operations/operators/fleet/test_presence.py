@@ -246,7 +246,7 @@ def test_a_migration_that_holds_up_renewals_is_an_outage_for_a_node_without_clai
 @pytest.mark.parametrize("by_holder", [True, False])
 def test_a_renewal_that_has_waited_for_a_migration_lasts_as_long_as_any(by_holder):
     row = claim(accept(publish=False)).row
-    renew = partial(heartbeats.renew, row)
+    renew = partial(heartbeats.renew_all, [row])
     if by_holder:
         renew = partial(heartbeats.renew_by_holder, {row.claimed_by: row.id})
     unlocked = behind_a_migration("operations_operation", renew, seconds=0)

@@ -108,7 +108,7 @@ def declare(name: str, retention: timedelta | None) -> None:
 
 def store_ended(kind: str, days: int, count: int = 1, state: str = "done") -> None:
     ended = timezone.now() - timedelta(days=days)
-    first = prune._first_id_at(ended.timestamp()).int
+    first = prune.first_id(ended.timestamp()).int
     ids = [uuid.UUID(int=first + secrets.randbits(64)) for _ in range(count)]
     with connection.cursor() as cursor:
         cursor.execute(_ENDED, {"ids": ids, "kind": kind, "state": state, "ended": ended})
