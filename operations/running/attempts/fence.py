@@ -324,8 +324,8 @@ class FencedClaim:
         # already been reset.
         keys = invocation.invalidated_keys(self.kind, self)
         with transaction.atomic() if self.kind.compensates else nullcontext():
-            is_alone = not self.session.db.in_atomic_block
-            self._end(ending, keys, Along.COMMIT_AND_NEXT_CLAIM if is_alone else Along.NOTHING)
+            can_claim = self.next_claim and not self.session.db.in_atomic_block
+            self._end(ending, keys, Along.COMMIT_AND_NEXT_CLAIM if can_claim else Along.NOTHING)
         self._committed(ending, keys)
 
     def _end(self, ending: Done | Refusal, keys: list[str], along: Along) -> None:
@@ -376,6 +376,8 @@ class FencedClaim:
             details={name: values for name, values in details.items() if values},
             is_last=is_last,
             has_steps=self.kind.task is not None and self.kind.task.has_steps,
+            # A call that was merged into this one may have added its key after the claim.
+            may_have_key=bool(self.row.idempotency_key or self.row.unique_key or self.kind.unique),
             next_claim=next_claim,
         )
 

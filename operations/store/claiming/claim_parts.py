@@ -1,8 +1,9 @@
 """The parts of the SQL statement that claims a call for a worker, in the order in which they act.
 
-``next_up.CLAIM`` puts them together for one call, and ``batches.CLAIM`` for a batch. In each part,
-``o`` is the call's row, and the comment names the parameters that the part adds. A parameter that
-is NULL or false switches its part off, which then costs nothing; see ``database.prepared``.
+``next_up.CLAIM`` and ``next_up.CLAIM_NEW`` put them together for one call, and ``batches.CLAIM``
+for a batch. In each part, ``o`` is the call's row, and the comment names the parameters that the
+part adds. A parameter that is NULL or false switches its part off, which then costs nothing; see
+``database.prepared``.
 """
 
 from operations.store.accepting.deployments import IS_RUNNABLE
@@ -12,13 +13,15 @@ from operations.store.shared_sql import CLAIMED_COLUMNS, IS_EXPIRED, RUNNING
 
 # --- Choosing the call ----------------------------------------------------------------
 
+IS_PENDING = f"state = 'pending' AND kind = %(kind)s AND {IS_RUNNABLE}"
+
 #: Locks the first call of ``kind`` among the ids in ``asking`` that is pending and not locked. The
 #: subquery for the ids and ``IS TRUE`` keep the planner on the primary key.
 FIRST_FREE = f"""
 SELECT prior.* FROM unnest((SELECT %(asking)s::uuid[])) AS candidate, LATERAL (
-    SELECT id, kind, resource, rate_key, not_before, expires_at, epoch, started_at
+    SELECT id, kind, queue, resource, rate_key, not_before, expires_at, epoch, started_at
     FROM operations_operation
-    WHERE id = candidate AND (state = 'pending' AND kind = %(kind)s AND {IS_RUNNABLE}) IS TRUE
+    WHERE id = candidate AND ({IS_PENDING}) IS TRUE
     FOR NO KEY UPDATE SKIP LOCKED
 ) AS prior
 LIMIT 1

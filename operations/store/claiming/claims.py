@@ -127,6 +127,20 @@ class ClaimRequest:
             claimed.received_at = pipelined.received_at
         return tried, claimed
 
+    def if_new(self, id: uuid.UUID, *, wait: float) -> ClaimedRow | None:
+        """Claim a call that has never started with a shorter statement, which is always durable.
+
+        :param wait: the seconds to wait for a locked row, before the statement fails
+        :returns: None if it is left to :meth:`first_of` whether the call may start
+        """
+        parameters = self.parameters() | {"id": id, "lock_timeout": f"{wait * 1000:.0f}ms"}
+        if parameters["starts"] is not None or parameters["is_loop"]:
+            return None
+        if (row := fetch_one(next_up.CLAIM_NEW, parameters, prepared=True)) is None:
+            return None
+        row |= {"id": id, "prior_epoch": None, "prior_started_at": None}
+        return ClaimedRow(kind=self.kind, claimed_by=self.claimed_by, **row)
+
     def parameters(self) -> Row:
         """Return the SQL parameters for a claim without locks; see the module ``claim_parts``."""
         known = registry.find(self.kind)

@@ -33,7 +33,14 @@ from operations.store.claiming.rates import HELD
 from operations.store.cutoff import FUTILE_VISITS, IS_WITHIN, Cutoff
 from operations.store.database import Row, array, fetch_all, finds, persistently
 from operations.store.database.prepared import Statement
-from operations.store.shared_sql import BLOCKED_BY_DEAD, BLOCKER_SEQ, IS_DUE, IS_READY, START_ORDER
+from operations.store.shared_sql import (
+    BLOCKED_BY_DEAD,
+    BLOCKER_SEQ,
+    CLAIMED_COLUMNS,
+    IS_DUE,
+    IS_READY,
+    START_ORDER,
+)
 from operations.store.waiting.messages import Envelope
 
 #: The most calls that one statement reads or parks.
@@ -71,6 +78,11 @@ def _of_all_kinds() -> dict[str, Any]:
     }
 
 
+#: The conditions of every claim of a single call.
+_MAY_START = f"""{part.IS_IN_TIME}
+      AND {part.OPERATOR_ALLOWS}
+      AND {rates.QUEUE_IS_OPEN}"""
+
 #: Locks the ``next`` candidate, and claims it if that is ``allowed``. ``claim_parts`` explains each
 #: part. The result is empty if all candidates are taken, and has no epoch if the next one must
 #: wait. ``checks_resource`` makes the plan far longer; without it, no call with a resource is
@@ -80,9 +92,7 @@ WITH next AS MATERIALIZED (
     {part.FIRST_FREE}
 ), allowed AS MATERIALIZED (
     SELECT id FROM next AS o
-    WHERE {part.IS_IN_TIME}
-      AND {part.OPERATOR_ALLOWS}
-      AND {rates.QUEUE_IS_OPEN}
+    WHERE {_MAY_START}
       AND {rates.LOOP_IS_OPEN}
       AND {part.RATES_HAVE_ROOM}
       AND (o.resource = '' OR (%(checks_resource)s AND o.id IN ({ADMITTED})))
@@ -97,6 +107,17 @@ SELECT next.id, next.epoch AS prior_epoch, next.started_at AS prior_started_at, 
     next.resource <> '' AS has_resource,
     CASE WHEN {part.HAS_RATE} THEN ARRAY(SELECT id FROM start) END AS counted
 FROM next LEFT JOIN claimed ON true, {part.SET_DURABILITY}
+"""
+
+#: ``CLAIM`` for the first attempt at the call ``id``, if that has no resource, rate or loop. It
+#: waits ``lock_timeout`` for a locked row, because ``SKIP LOCKED`` would need a second scan.
+CLAIM_NEW = f"""
+UPDATE operations_operation AS o SET {part.AS_RUNNING}, batch_size = NULL
+WHERE id = %(id)s AND (
+    {part.IS_PENDING} AND epoch IS NULL AND resource = '' AND {_MAY_START}
+    AND set_config('lock_timeout', %(lock_timeout)s, true) <> ''
+) IS TRUE
+RETURNING {CLAIMED_COLUMNS}
 """
 
 #: Unparks the calls that these resources admit now. It also unparks the first call of each held

@@ -148,8 +148,8 @@ SELECT kind FROM operations_kindcontrol WHERE paused AND starts_with(kind, '{QUE
 #: stored queue, or else its task's ``own_queue``. Operations need no such check, because pausing a
 #: queue pauses the operations themselves.
 QUEUE_IS_OPEN = f"""(%(own_queue)s::text IS NULL OR NOT EXISTS (
-    {_PAUSED_QUEUES} AND substr(kind, {len(QUEUE_CONTROL) + 1}) = COALESCE(
-        (SELECT queue FROM operations_operation WHERE id = o.id), %(own_queue)s::text)
+    SELECT FROM operations_kindcontrol
+    WHERE paused AND kind = '{QUEUE_CONTROL}' || COALESCE(o.queue, %(own_queue)s::text) OFFSET 0
 ))"""
 
 _PAUSED = "SELECT kind FROM operations_kindcontrol WHERE paused"

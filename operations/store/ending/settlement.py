@@ -42,9 +42,9 @@ _KEPT_PAYLOAD = f"""CASE
      AND payload -> 'celery' ? 'sekali_returned'
     THEN payload #- '{{celery,sekali_returned}}' ELSE payload END"""
 _PAYLOAD = f"COALESCE(%(payload)s::jsonb, {_KEPT_PAYLOAD})"
-#: Stores the outcome and the attempt's history. ``losses`` counts consecutive lost workers, so a
-#: retry resets it. The subquery for ``ready_at`` sees the row as it was before this statement.
-_SETTLED = f"""
+#: Stores the outcome. ``losses`` counts consecutive lost workers, so a retry resets it. The
+#: subquery for ``ready_at`` sees the row as it was before this statement.
+_FREED = f"""
 WITH freed AS (
     UPDATE operations_operation AS o
     SET state = %(state)s,
@@ -73,15 +73,20 @@ WITH freed AS (
         statement_timestamp() AS last_processed_at,
         CASE WHEN %(ended)s THEN not_before
             ELSE (SELECT not_before FROM operations_operation WHERE id = o.id) END AS ready_at
-), attempt AS (
-    {INSERT_ATTEMPTS}
-), kept_key AS (
+)"""
+_WITH_HISTORY = f"{_FREED}, attempt AS ({INSERT_ATTEMPTS})"
+_SETTLED = f"""{_WITH_HISTORY}, kept_key AS (
     {KEEP_KEYS}
 ), invalidation AS (
     {INVALIDATE}
 )"""
 SETTLE = f"{_SETTLED} SELECT FROM freed"
-SETTLE_LAST = f"{_SETTLED} SELECT operations_abort('{LOST}') WHERE NOT EXISTS (SELECT FROM freed)"
+_ABORT_IF_LOST = f"SELECT operations_abort('{LOST}') WHERE NOT EXISTS (SELECT FROM freed)"
+SETTLE_LAST = f"{_SETTLED} {_ABORT_IF_LOST}"
+#: The same two for a call without an idempotency key or cache keys. PostgreSQL would open those
+#: tables and their indexes, even to write nothing.
+SETTLE_SHORT = f"{_FREED} {INSERT_ATTEMPTS}"
+SETTLE_SHORT_LAST = f"{_WITH_HISTORY} {_ABORT_IF_LOST}"
 #: Also inserts the dead letter. This statement is separate from ``SETTLE``, because the triggers on
 #: the table of dead letters run even when an INSERT adds no row.
 SETTLE_DEAD = f"{_SETTLED}, letter AS ({INSERT_DEAD_LETTERS}) SELECT FROM freed"
@@ -99,6 +104,7 @@ def settle(
     details: dict[str, Any] | None = None,
     is_last: bool = False,
     has_steps: bool = False,
+    may_have_key: bool = True,
     next_claim: Callable[[], Pipelined | None] | None = None,
 ) -> list[Envelope]:
     """End the attempt, write its history, and wake the next call on its resource.
@@ -108,6 +114,7 @@ def settle(
     :param details: further data for the attempt's history
     :param is_last: no statement follows in this transaction, so it may commit at once
     :param has_steps: this is a Celery task with steps, whose results are erased with its arguments
+    :param may_have_key: pass False if no idempotency key names the call, for a shorter statement
     :param next_claim: returns the worker's next claim, to send with that commit. If the call has a
         resource, the statement that wakes the resource is sent instead, since it may change which
         call is next
@@ -129,6 +136,7 @@ def settle(
         **invalidation_parameters(invalidated),
     }
     statement = _statement(ending, has_steps=has_steps)
+    is_short = statement is SETTLE and not (may_have_key or invalidated)
     if claim.others:
         _settle_batch(claim, ending, statement, parameters)
     elif is_last and statement is SETTLE:
@@ -136,12 +144,12 @@ def settle(
         if next_claim:
             pipelined = Pipelined(waking([claim.resource])) if claim.resource else next_claim()
         try:
-            fetch_last(SETTLE_LAST, parameters, pipelined)
+            fetch_last(SETTLE_SHORT_LAST if is_short else SETTLE_LAST, parameters, pipelined)
         except Aborted:
             raise ClaimLost(claim.id) from None
         if claim.resource and pipelined and pipelined.rows is not None:
             return woken(pipelined.rows)
-    elif not execute(statement, parameters, prepared=True):
+    elif not execute(SETTLE_SHORT if is_short else statement, parameters, prepared=True):
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])
 

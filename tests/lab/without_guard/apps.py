@@ -40,7 +40,7 @@ def _settle() -> None:
     """End an attempt although another process has the operation now."""
     from operations.store.ending import settlement
 
-    for statement in "SETTLE", "SETTLE_LAST", "SETTLE_DEAD":
+    for statement in "SETTLE", "SETTLE_LAST", "SETTLE_SHORT", "SETTLE_SHORT_LAST", "SETTLE_DEAD":
         _cut(settlement, statement, _EPOCH)
     _heartbeat()
 
