@@ -10,8 +10,8 @@ have recognized a secret.
 
 import re
 import sys
-from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import cache
@@ -78,24 +78,49 @@ _task_names: set[str] = set()
 _personal: ContextVar[list[Values]] = ContextVar("sekali_personal")
 
 
-@contextmanager
-def hiding(values: Iterable[Any]) -> Iterator[None]:
+class _FoundLater(Values):
+    def __init__(self, find: Callable[[], Iterable[Any]]) -> None:
+        self._find = find
+
+    def __getattr__(self, name: str) -> set[str]:
+        if name != "texts":
+            raise AttributeError(name)
+        with _hiding([]):
+            self.texts = _texts_in(self._find())
+        return self.texts
+
+
+def hiding(values: Iterable[Any]) -> AbstractContextManager[None]:
     """Make :func:`redact` also hide these values inside the block.
 
     :param values: the values that ``hidden.Filter`` has found. Lists and objects are searched
         for texts
     """
-    token = _personal.set([])
+    found = _texts_in(values)
+    return _hiding([Values(found)] if found else [])
+
+
+def hiding_found(find: Callable[[], Iterable[Any]]) -> AbstractContextManager[None]:
+    """Like :func:`hiding`, but call ``find`` for the values only once a text must be redacted."""
+    return _hiding([_FoundLater(find)])
+
+
+@contextmanager
+def _hiding(hidden: list[Values]) -> Iterator[None]:
+    token = _personal.set(hidden)
     try:
-        hide_too(values)
         yield
     finally:
         _personal.reset(token)
 
 
+def _texts_in(values: Iterable[Any]) -> set[str]:
+    return {text for value in values for text in texts_of(value)}
+
+
 def hide_too(values: Iterable[Any]) -> None:
     """Add values to those of the surrounding :func:`hiding`."""
-    if found := {text for value in values for text in texts_of(value)}:
+    if found := _texts_in(values):
         hidden = _personal.get([])
         hidden[:] = [Values(found.union(*(each.texts for each in hidden)))]
 
@@ -115,8 +140,8 @@ def places_in(data: Any) -> list[tuple[int, int]]:
     With these offsets, :func:`texts_at` can recover the values from ``data`` after the arguments
     that held them have been erased.
     """
-    hidden = _personal.get(())
-    whole = _flattened(data) if hidden and data is not None else ""
+    hidden = [values for values in _personal.get(()) if data is not None and values.texts]
+    whole = _flattened(data) if hidden else ""
     places = (place for values in hidden for place in values.places_in(whole))
     return list({whole[start:end]: (start, end) for start, end in places}.values())
 

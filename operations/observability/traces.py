@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
@@ -74,6 +74,11 @@ def _is_active(sdk: str) -> bool:
     return False
 
 
+def has_sdk() -> bool:
+    """Return whether this process has imported a tracing SDK. Without one, no span is recorded."""
+    return _SENTRY in sys.modules or _OPEN_TELEMETRY in sys.modules
+
+
 def current_traceparent() -> str:
     """Return the ``traceparent`` of the current OpenTelemetry span, or an empty string.
 
@@ -113,6 +118,8 @@ def recorded_again() -> Iterator[None]:
 
 def unreported(is_expected: Callable[[BaseException], bool]) -> AbstractContextManager[None]:
     """Return a context manager in which a Celery task's expected exceptions don't reach Sentry."""
+    if not has_sdk():
+        return nullcontext()
     return _in_each_sdk(lambda recorder: recorder.skip_errors(is_expected), [_SENTRY])
 
 

@@ -10,6 +10,8 @@ import django
 
 django.setup()
 
+from operations.store.claiming import next_up  # noqa: E402
+from operations.store.ending import settlement  # noqa: E402
 from tests.model import roles, stories  # noqa: E402
 from tests.model.machine import Machine, Violation  # noqa: E402
 from tests.model.world import World  # noqa: E402
@@ -28,4 +30,9 @@ for name in sys.argv[1:]:
     except Violation as violation:
         violations[name] = str(violation)
     machine.close()
+if sum(":" in name for name in sys.argv) > 2:
+    for module, names in ((next_up, "CLAIM CLAIM_NEW"), (settlement, "SETTLE SETTLE_SHORT")):
+        for name in names.split():
+            if getattr(module, name) not in world.statements:
+                violations[name] = "The random runs never sent this statement."
 print(json.dumps(violations))

@@ -50,6 +50,8 @@ class World:
         self.refused, self._connections = set(), {}
         #: How the next change of a call stalls, and how each one that has stalled goes on.
         self.next_stall, self.stalled = None, []
+        #: The text of each statement that has been sent.
+        self.statements = set()
         self._replace_clock()
         self._intercept_database()
 
@@ -87,6 +89,7 @@ class World:
             return raw
 
         def execute_or_stall(cursor, sql, parameters, *more):
+            self.statements.add(sql)
             if self.next_stall and cursor.db.autocommit and _CHANGES_A_CALL.search(sql):
                 self._stall(cursor.db.connection, sql, parameters)
             return execute(cursor, sql, parameters, *more)

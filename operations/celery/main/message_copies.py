@@ -13,7 +13,7 @@ from kombu.transport import redis, virtual
 
 from operations.celery.caller import left_out
 from operations.celery.calls import addresses
-from operations.celery.calls.publishing import Ticket
+from operations.celery.calls.message import OWN
 
 
 class QoS(redis.QoS):
@@ -23,7 +23,8 @@ class QoS(redis.QoS):
     uncopied: dict[str, bytes]
 
     def append(self, message: Any, delivery_tag: str) -> None:
-        if (ticket := Ticket.read(message.headers)) and ticket.deployment == self.deployment:
+        own = (message.headers or {}).get(OWN)
+        if isinstance(own, dict) and "id" in own and own.get("deployment") == self.deployment:
             self.uncopied[delivery_tag] = pickle.dumps(message._raw)
             virtual.QoS.append(self, message, delivery_tag)
         else:

@@ -96,75 +96,12 @@ class Executor:
         #: claimed by its id.
         self.candidates: Candidates | None = None
         self._early: Early | None = None
-        self._admissions = Admissions()
+        self._admissions: Admissions | None = None
 
     def execute(self, id: uuid.UUID, kind: Kind, sent_at: datetime | None) -> DeliveryOutcome:
         """Make an attempt at the call with this id, if it can be claimed."""
         claim = self.claim(id, kind, sent_at)
         return self.park(id, kind) if claim is None else self.attempt(claim)
-
-    def attempt(self, claim: Claim) -> DeliveryOutcome:
-        id, kind = claim.id, claim.kind
-        crash_point("claim.made")
-        row, started = claim.row, time.monotonic()
-        if kind.debounce:
-            claim.details["debounced"] = kind.debounced_hash(row.owner_id, row.scope, row.payload)
-        with (
-            redaction.hiding([invocation.personal_values(kind, item) for item in row.items]),
-            logs.operation_context(
-                id,
-                kind=kind.name,
-                request_id=row.request_id,
-                trace_id=traces.trace_id(row.traceparent),
-                idempotency_key=row.idempotency_key or "",
-                resource=row.resource,
-                attempt=row.attempts,
-            ),
-            traces.recorded(
-                traces.Span(
-                    "attempt",
-                    kind.name,
-                    link=row.traceparent,
-                    fields=logs.current_fields(),
-                    queue=kind.queue,
-                )
-            ) as span,
-        ):
-            ending: AnyEnding | None
-            stored_log = StoredLog()
-            try:
-                with stored_log.collecting():
-                    with self._admissions:
-                        ending = self.admit(claim) or self.run(claim)
-                    ending = self.settle(claim, ending)
-                    warn_if_unlisted(kind, ending)
-                if kind.limited_by and self.limited:
-                    _record_responses(claim)
-            except ClaimLost:
-                ending = None
-                # Apply ``invalidates=`` again, since the handler may have committed after the call
-                # was rescued. A process that the handler has forked leaves this to its parent.
-                if os.getpid() == claim.pid:
-                    with suppress(DatabaseUnavailable):
-                        claim.invalidate_unseen_commits()
-            finally:
-                self.release(claim)
-            stored_log.store(row)
-            if row.prior_epoch is not None and isinstance(ending, Done | Refusal):
-                _warn_of_steps_not_reached(claim)
-            crash_point("attempt.over")
-            outcome, level, fields = endings.describe(ending)
-            fields["outcome"] = span.fields["outcome"] = outcome.value
-            span.error = str(fields.get("error_type", ""))
-            fields["ms"] = round((time.monotonic() - started) * 1000, 1)
-            if kind.batch:
-                fields["items"] = len(row.items)
-            log.log(level, "attempt_finished", extra=fields)
-        claim.drop_tracebacks()
-        # Count lost and deferred attempts here, because they leave no row for the metrics.
-        if ending is None or isinstance(ending, Defer):
-            process_counts.add({(UNCLAIMED.name, kind.name, outcome.value): 1})
-        return outcome
 
     def claim(
         self, which: uuid.UUID | Candidates, kind: Kind, sent_at: datetime | None
@@ -239,6 +176,31 @@ class Executor:
             outcome = DeliveryOutcome.UNKNOWN
         return without_attempt(id, kind.name, outcome)
 
+    def attempt(self, claim: Claim) -> DeliveryOutcome:
+        """Run a claimed call, store its outcome, and release what the attempt holds."""
+        crash_point("claim.made")
+        kind, row, started, stored_log = claim.kind, claim.row, time.monotonic(), StoredLog()
+        if kind.debounce:
+            claim.details["debounced"] = kind.debounced_hash(row.owner_id, row.scope, row.payload)
+        self._admissions = Admissions() if kind.dependencies else None
+        with _hiding_values(claim), _with_ids(claim), _traced(claim) as span:
+            ending: AnyEnding | None
+            try:
+                with stored_log.collecting():
+                    with self._admissions or nullcontext():
+                        ending = self.admit(claim) or self.run(claim)
+                    ending = self.settle(claim, ending)
+                    warn_if_unlisted(kind, ending)
+                if kind.limited_by and self.limited:
+                    _record_responses(claim)
+            except ClaimLost:
+                ending = None
+                _invalidate_after_loss(claim)
+            finally:
+                self.release(claim)
+            stored_log.store(row)
+            return _report(claim, ending, span, started)
+
     def admit(self, claim: Claim) -> AnyEnding | None:
         """Take the lease and return None if the handler may start, or else return an ending."""
         if ending := self._obstacle(claim):
@@ -260,13 +222,16 @@ class Executor:
         try:
             if revision > known:  # newer code has stored the call, as during a deploy
                 raise _later(f"The payload has revision {revision}; this worker knows {known}.")
-            patiently(lambda: lease_waits.read_last_wait(claim))
+            if claim.row.deferred_why:
+                patiently(lambda: lease_waits.read_last_wait(claim))
             if keeps_key := debounced_order.applies_to(claim.kind):
                 patiently(lambda: lease_waits.wait_for_older_call(claim))
             look_for_old_lease(claim)
             self.lease(claim)
-            self._admissions.ask(claim)
-            if not (keeps_key or patiently(lambda: claims.drop_unique_key(claim.row))):
+            if self._admissions:
+                self._admissions.ask(claim)
+            has_key_to_drop = claim.row.unique_key is not None and not keeps_key
+            if has_key_to_drop and not patiently(lambda: claims.drop_unique_key(claim.row)):
                 delay = min(conf.SEKALI_PARK_DELAY, endings.seconds_deferred(claim) / 4 + HANDOVER)
                 raise NotReady(delay, "A transaction that has enqueued it is still open.")
         except NotReady as cause:
@@ -341,7 +306,8 @@ class Executor:
             chain.around(claim),
         ):
             claim.caller, claim.calls = caller, caller.calls
-            caller.admissions = self._admissions.by_name
+            if self._admissions:
+                caller.admissions = self._admissions.by_name
             # Time the handler's requests to other services from the moment when the call was
             # claimed, for the call's timeline.
             caller.began = claim.row.received_at
@@ -439,6 +405,67 @@ class Executor:
         if self.candidates and woken and woken[0].kind == claim.kind.name:
             self.candidates.continue_with(woken.pop(0).id, claim.resource)
         publish_woken(woken)
+
+
+def _hiding_values(claim: Claim) -> AbstractContextManager[None]:
+    """Return a context in which logs and errors lack the call's secret and personal arguments."""
+    kind, items = claim.kind, claim.row.items
+
+    def find() -> list[Any]:
+        return [invocation.personal_values(kind, item) for item in items]
+
+    # A task gets a copy of its arguments, so the row's can wait until a text must be redacted. An
+    # operation's handler may change them.
+    return redaction.hiding_found(find) if kind.task else redaction.hiding(find())
+
+
+def _with_ids(claim: Claim) -> AbstractContextManager[None]:
+    row = claim.row
+    return logs.operation_context(
+        claim.id,
+        kind=claim.kind.name,
+        request_id=row.request_id,
+        trace_id=traces.trace_id(row.traceparent),
+        idempotency_key=row.idempotency_key or "",
+        resource=row.resource,
+        attempt=row.attempts,
+    )
+
+
+def _traced(claim: Claim) -> AbstractContextManager[traces.Span | None]:
+    if not traces.has_sdk():
+        return nullcontext()
+    kind, link, fields = claim.kind, claim.row.traceparent, logs.current_fields()
+    span = traces.Span("attempt", kind.name, link=link, fields=fields, queue=kind.queue)
+    return traces.recorded(span)
+
+
+def _invalidate_after_loss(claim: Claim) -> None:
+    """Apply ``invalidates=`` again, since the handler may have committed after the rescue."""
+    if os.getpid() == claim.pid:  # a process that the handler has forked leaves this to its parent
+        with suppress(DatabaseUnavailable):
+            claim.invalidate_unseen_commits()
+
+
+def _report(
+    claim: Claim, ending: AnyEnding | None, span: traces.Span | None, started: float
+) -> DeliveryOutcome:
+    """Log, trace and count an attempt that is over. ``ending`` is None if its claim was lost."""
+    if claim.row.prior_epoch is not None and isinstance(ending, Done | Refusal):
+        _warn_of_steps_not_reached(claim)
+    crash_point("attempt.over")
+    outcome, level, fields = endings.describe(ending)
+    if span:
+        span.fields["outcome"], span.error = outcome.value, str(fields.get("error_type", ""))
+    fields |= {"outcome": outcome.value, "ms": round((time.monotonic() - started) * 1000, 1)}
+    if claim.kind.batch:
+        fields["items"] = len(claim.row.items)
+    log.log(level, "attempt_finished", extra=fields)
+    claim.drop_tracebacks()
+    # Count lost and deferred attempts here, because they leave no row for the metrics.
+    if ending is None or isinstance(ending, Defer):
+        process_counts.add({(UNCLAIMED.name, claim.kind.name, outcome.value): 1})
+    return outcome
 
 
 def _is_lease_loss(ending: AnyEnding) -> bool:

@@ -45,10 +45,10 @@ def for_lease(key: str, backend: object = None, code: str = "lease") -> Wait:
 
 
 def read_last_wait(claim: Claim) -> None:
-    """Set ``last_wait`` and ``undone_by`` if the call has ever been deferred."""
-    if (row := claim.row).deferred_why:
-        row.last_wait = stored_wait.before(row)
-        row.undone_by = deferral.undone_by(row.id) if row.prior_epoch else ()
+    """Set ``last_wait`` and ``undone_by`` for a call that has been deferred."""
+    row = claim.row
+    row.last_wait = stored_wait.before(row)
+    row.undone_by = deferral.undone_by(row.id) if row.prior_epoch else ()
 
 
 def pause(seconds: float, why: str, wait: Wait, error_type: type[NotReady] = NotReady) -> NotReady:

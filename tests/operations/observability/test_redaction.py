@@ -447,3 +447,19 @@ def test_the_token_in_the_url_of_a_chat_is_hidden(host, path, is_secret):
     assert redact(host + path.format(token)) == host + path.format(
         "[hidden]" if is_secret else token
     )
+
+
+def test_values_may_be_found_only_when_a_text_needs_them() -> None:
+    searches = []
+
+    def find():
+        searches.append(1)
+        return ["jane@example.org"]
+
+    with redaction.hiding_found(find):
+        assert not searches
+        assert redact("to jane@example.org") == f"to {HIDDEN}"
+        redaction.hide_too(["john@example.org"])
+        assert redact("jane@example.org, john@example.org") == f"{HIDDEN}, {HIDDEN}"
+    assert redact("to jane@example.org") == "to jane@example.org"
+    assert len(searches) == 1
