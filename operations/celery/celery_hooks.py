@@ -84,7 +84,7 @@ CELERY_WORKER = (
     *_names("celery.worker.strategy:", "hybrid_to_proto2"),
     *_names("kombu.connection:Connection.", "_reraise_as_library_errors declared_entities"),
     *_names("kombu.transport.redis:Channel.", "conn_or_acquire"),
-    *_names("kombu.transport.redis:QoS.", "append ack reject restore_unacked"),
+    *_names("kombu.transport.redis:", "QoS QoS.append QoS.ack QoS.reject QoS.restore_unacked"),
     *_names("kombu.transport.virtual.base:*.", "_raw"),
     *_names(
         "billiard.pool:", "Pool._repopulate_pool TimeoutHandler.on_hard_timeout SIG_SOFT_TIMEOUT"

@@ -26,6 +26,7 @@ SECTIONS = {
         "claiming.next_up:CLAIM": (
             "Marks one call as running under a new epoch, if the call may start."
         ),
+        "claiming.next_up:CLAIM_NEW": "The same for an ordinary task's first attempt.",
         "claiming.batches:CLAIM": "Claims the calls of a batch.",
         "claiming.claims:FENCE": "Checks that the worker still has its claim, before a commit.",
     },
