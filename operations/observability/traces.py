@@ -74,9 +74,9 @@ def _is_active(sdk: str) -> bool:
     return False
 
 
-def has_sdk() -> bool:
-    """Return whether this process has imported a tracing SDK. Without one, no span is recorded."""
-    return _SENTRY in sys.modules or _OPEN_TELEMETRY in sys.modules
+def is_recording() -> bool:
+    """Return whether the project has set up a tracing SDK. Without one, no span is recorded."""
+    return any(map(_is_active, _RECORDERS))
 
 
 def current_traceparent() -> str:
@@ -118,7 +118,7 @@ def recorded_again() -> Iterator[None]:
 
 def unreported(is_expected: Callable[[BaseException], bool]) -> AbstractContextManager[None]:
     """Return a context manager in which a Celery task's expected exceptions don't reach Sentry."""
-    if not has_sdk():
+    if not _is_active(_SENTRY):
         return nullcontext()
     return _in_each_sdk(lambda recorder: recorder.skip_errors(is_expected), [_SENTRY])
 

@@ -433,7 +433,7 @@ def _with_ids(claim: Claim) -> AbstractContextManager[None]:
 
 
 def _traced(claim: Claim) -> AbstractContextManager[traces.Span | None]:
-    if not traces.has_sdk():
+    if not traces.is_recording():
         return nullcontext()
     kind, link, fields = claim.kind, claim.row.traceparent, logs.current_fields()
     span = traces.Span("attempt", kind.name, link=link, fields=fields, queue=kind.queue)
