@@ -20,8 +20,8 @@ class DayEnd(Instant):
             return start
         try:  # in local time, where a day may have 23 or 25 hours
             return (local(start) + timedelta(days=1)).astimezone(UTC)
-        except OverflowError:
-            raise forms.ValidationError(self.error_messages["invalid"], "invalid") from None
+        except OverflowError:  # nothing follows the calendar's last day
+            return start
 
 
 class PeriodEnd(DayEnd):
@@ -36,7 +36,7 @@ class PeriodEnd(DayEnd):
             has_seconds = re.search(r"(?<![-+0-9])[0-9]{1,2}:[0-9]{2}:[0-9]{2}", value)
             return start + timedelta(seconds=1 if has_seconds else 60)
         except OverflowError:
-            raise forms.ValidationError(self.error_messages["invalid"], "invalid") from None
+            return start
 
 
 def _is_date(text: str) -> bool:

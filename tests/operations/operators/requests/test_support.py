@@ -130,7 +130,7 @@ def test_times_name_their_zone_and_until_includes_its_minute_or_day(chief, setti
         "2026-10-25": "dcba",
     }
     assert {at: "".join(listed(chief, f"since={at}&until={at}")) for at in expected} == expected
-    assert chief.get(f"{REQUESTS}?until=9999-12-31").status_code == 400
+    assert "".join(listed(chief, "until=9999-12-31")) == "edcba"
 
 
 @pytest.mark.slow
