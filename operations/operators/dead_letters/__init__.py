@@ -1,5 +1,7 @@
 """Dead letters: the dead calls, unreadable messages and drifts that need an operator.
 
+Start with ``review``. The actions on many dead letters are in ``operators.bulk_actions``.
+
 ======================  ======================================================================
 ``drift``               records that our data and those of another service disagree
 ``groups``              counts the dead letters of each cause, and stores who looks after them
