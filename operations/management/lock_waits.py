@@ -8,13 +8,11 @@ from uuid import UUID
 from django.core.management.base import CommandError
 from django.db import connection
 from django.db.backends.signals import connection_created
-from psycopg.errors import LockNotAvailable
 
 from locks.management.base import ReportCommand
 from operations.operators.diagnostics.figures import blockers
 from operations.store.database import poolers
 from sekali.conf import conf
-from sekali.error_causes import causes_of
 
 
 class LockLimitedCommand(ReportCommand):
@@ -48,17 +46,6 @@ def naming_the_blocker(*calls: UUID) -> Iterator[None]:
     except CommandError:
         raise
     except Exception as error:
-        is_lock = any(isinstance(each, LockNotAvailable) for each in causes_of(error))
-        if not is_lock or connection.in_atomic_block:
+        if not blockers.is_timeout(error) or connection.in_atomic_block:
             raise
-        raise CommandError(f"Gave up waiting for a lock. {_cause(calls)}") from error
-
-
-def _cause(calls: tuple[UUID, ...]) -> str:
-    if tables := blockers.locked_tables():
-        return " ".join(tables.values())
-    for sessions in blockers.of_calls(calls).values() if calls else ():
-        return f"The call is held by {blockers.transaction_of(sessions)}."
-    if sessions := blockers.writing_for(conf.DATABASE_LOCK_TIMEOUT):
-        return f"It is probably held by {blockers.transaction_of(sessions)}."
-    return "Try again."
+        raise CommandError(blockers.after_timeout(calls)) from error

@@ -1,11 +1,15 @@
 """Finds the PostgreSQL sessions whose locks keep calls or commands waiting."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import NamedTuple
 from uuid import UUID
 
+from psycopg.errors import LockNotAvailable
+
 from operations.observability.durations import duration
 from operations.store.database import Row, fetch_all
+from sekali.conf import conf
+from sekali.error_causes import causes_of
 
 #: A lock on a table is reported once it has lasted this many seconds.
 LONG = 5
@@ -108,3 +112,24 @@ def locked_tables() -> dict[Session, str]:
         f"{transaction_of([session])}."
         for row in fetch_all(_LOCKING_TABLES, {"seconds": LONG})
     }
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Return whether the error comes from a wait for a lock that has timed out."""
+    return any(isinstance(each, LockNotAvailable) for each in causes_of(error))
+
+
+def after_timeout(calls: Collection[UUID]) -> str:
+    """Return a message that names the holder of the lock for which an action has waited."""
+    return f"Gave up waiting for a lock. {_cause(calls)}"
+
+
+def _cause(calls: Collection[UUID]) -> str:
+    if tables := locked_tables():
+        return " ".join(tables.values())
+    for id, sessions in of_calls(calls).items() if calls else ():
+        call = "The call" if len(calls) == 1 else f"The call {id}"
+        return f"{call} is held by {transaction_of(sessions)}."
+    if sessions := writing_for(conf.DATABASE_LOCK_TIMEOUT):
+        return f"It is probably held by {transaction_of(sessions)}."
+    return "Try again."

@@ -19,6 +19,7 @@ from operations.running.dispatch.presence import Presence
 from tests.lab.accepting import accept
 from tests.lab.commands import command
 from tests.lab.waiting import wait_until
+from tests.operations.admin.call_pages import confirmation
 from tests.operations.admin.conftest import chief
 from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
@@ -67,6 +68,18 @@ def test_a_held_call_names_the_session(call, other, chief, has_savepoint):
     free = reports()
     assert [session in each for each in free] == [False] * 2
     assert "the dispatcher to queue it" in free[0]
+
+
+def test_the_admins_cancel_gives_up_with_the_cause(call, other, chief, settings):
+    settings.SEKALI_DATABASE_LOCK_TIMEOUT = 0.1
+    cancel = confirmation(chief, "cancel", call)
+    other.execute(TOUCH, [call])
+    page = cancel()
+    assert f"held by the transaction of session {other.info.backend_pid} " in page
+    assert ("Nothing was changed." in page, Operation.objects.get().state) == (True, "pending")
+
+    other.rollback()
+    assert "Applied to 1 call." in cancel()
 
 
 @pytest.mark.parametrize(
