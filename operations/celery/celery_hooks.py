@@ -96,7 +96,7 @@ CELERY_WORKER = (
     *_names("celery.app.base:*.", "fixups"),
     *_names("celery.concurrency.", "asynpool:*.outbound_buffer prefork:*._pool"),
     *_names("celery.concurrency.asynpool:*.", "_write_to"),
-    *_names("celery.events.dispatcher:*.", "groups"),
+    *_names("celery.events.dispatcher:*.", "groups mutex"),
     *_names("celery.worker.consumer.consumer:*.", "strategies task_buckets on_task_request"),
     *_names("celery.worker.worker:*.", "task_events"),
     *_names("kombu.asynchronous.semaphore:*.", "_waiting"),
