@@ -47,7 +47,7 @@ from sekali import lazy
 if TYPE_CHECKING:
     from operations.running.attempts.claim import Claim
     from operations.running.attempts.endings import DeliveryOutcome
-    from operations.running.attempts.executor import defer_unknown_kind, execute
+    from operations.running.attempts.executor import execute
     from operations.running.attempts.release import complete_rescue, publish_woken
 else:
     __getattr__ = lazy.exports(__name__, "claim", "endings", "executor", "release")
@@ -56,7 +56,6 @@ __all__ = [
     "Claim",
     "DeliveryOutcome",
     "complete_rescue",
-    "defer_unknown_kind",
     "execute",
     "publish_woken",
 ]

@@ -23,7 +23,7 @@ from locks.cache import running_calls
 from locks.leases import marks
 from operations import dependencies
 from operations.calling.middleware import chain
-from operations.definitions import Kind, invocation, is_kind_name, registry
+from operations.definitions import Kind, invocation, registry
 from operations.dependencies.calling_attempt import Responses
 from operations.errors import Cancelled, ClaimLost, NotReady, Wait
 from operations.formats.choices import Category
@@ -58,7 +58,7 @@ from operations.store.ending import cancellation, deferral, rescue
 from operations.store.ending.ending_types import Dead, Defer, Done, Failure, Refusal, Retry, Split
 from operations.store.running import steps
 from operations.store.running.steps import Suspended
-from operations.store.waiting import dropped_messages, unknown_kinds
+from operations.store.waiting import dropped_messages
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
@@ -525,16 +525,6 @@ def _log_failure(ending: AnyEnding, error: BaseException) -> None:
             log.error("attempt_failed", exc_info=error, extra={"signature": failure.signature})
         case Done():  # the error came after the commit, as from an ``on_commit`` callback
             log.error("attempt_failed", exc_info=error, extra={"signature": ""})
-
-
-def defer_unknown_kind(id: uuid.UUID, kind_name: str) -> DeliveryOutcome:
-    """Defer a call whose task or operation is unknown here, since newer code may know it."""
-    found = is_kind_name(kind_name) and patiently(lambda: unknown_kinds.defer(id, kind_name))
-    if not found:
-        return DeliveryOutcome.UNKNOWN
-    publish_woken(found.woken)
-    outcome = DeliveryOutcome.DEAD if found.dead else DeliveryOutcome.BUSY
-    return without_attempt(id, kind_name, outcome)
 
 
 def without_attempt(
