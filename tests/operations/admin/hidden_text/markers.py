@@ -143,6 +143,7 @@ def _others(author, stack):
         error_type="NoTask",
         message="The message names no task. (zqwhy)",
         signature="0" * 64,
+        state="open",
         created_at=Now(),
     )
     UnreportedSuccess.objects.create(
