@@ -148,6 +148,6 @@ def test_doctor_says_what_the_role_cannot_see(urls, monkeypatch):
         with psycopg.connect(reader) as other:
             other.execute("SELECT pg_current_xact_id()")
             (found,) = work.check_old_transactions()
-            assert own.execute(servers._CONNECTIONS).fetchone()["count"] >= 3
+            assert own.execute(servers._CONNECTIONS).fetchone()["used"] >= 3
     assert "(role a_reader)" in found.problem
     assert "GRANT pg_read_all_stats" in found.action

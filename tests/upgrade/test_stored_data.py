@@ -233,8 +233,11 @@ def test_a_projects_tasks_steps_and_responses_go_on(
             project.start("-m celery -A depot.celery worker -l INFO -c 1 -Q celery,urgent")
             replay = "sekali dead-letters replay --task=depot.ship --by=operator --reason=fixed"
             project.run("-m", "django", *replay.split())
-        states = "SELECT DISTINCT state FROM operations_operation WHERE kind ~ 'depot'"
-        wait_until(lambda: database.execute(states).fetchall() == [("done",)])
+        open_calls = """
+        SELECT kind, state, deferred_why, parked, (due_at - now())::text, (sent_at - now())::text
+        FROM operations_operation WHERE kind ~ 'depot' AND state <> 'done'
+        """
+        wait_until(lambda: not database.execute(open_calls).fetchall())
         effects = database.execute(
             "SELECT split_part(name, '#', 1) FROM auth_group WHERE name ~ '#'"
         )

@@ -36,10 +36,12 @@ SELECT o.id FROM operations_operation AS o
 WHERE o.id = ANY(%(operations)s::uuid[]) AND o.resource <> '' AND o.owner_id IS NOT NULL
   AND EXISTS (
     SELECT 1 FROM (
-        SELECT resource, state FROM operations_operation
+        SELECT kind, resource, state FROM operations_operation
         WHERE owner_id = o.owner_id AND seq > o.seq ORDER BY seq LIMIT %(later)s
     ) AS later
     WHERE later.resource = o.resource AND later.state IN ('pending', 'running', 'done')
+      -- A call that waits for this dead letter doesn't replace it.
+      AND NOT (later.state = 'pending' AND later.kind = ANY(%(blockable)s::text[]))
   )
 """
 
@@ -68,7 +70,8 @@ def find_obstacles(
 def find_outdated(letters: Sequence[DeadLetter]) -> dict[int, str]:
     """Return why a replay would come too late, for each dead letter that is outdated."""
     calls = [letter.operation_id for letter in letters if letter.operation_id]
-    overtaken = {row["id"] for row in fetch_all(_OUTDATED, {"operations": calls, "later": LATER})}
+    values = {"operations": calls, "later": LATER, "blockable": list(registry.blockable())}
+    overtaken = {row["id"] for row in fetch_all(_OUTDATED, values)}
 
     def reason(letter: DeadLetter) -> str:
         if letter.operation_id in overtaken:

@@ -1,6 +1,5 @@
 """What a project could do with its database before the install still works."""
 
-from types import SimpleNamespace
 
 import pytest
 from django.contrib.auth.models import User
@@ -13,7 +12,6 @@ from operations.models import AuditEntry, DeadLetter, IdempotencyRecord, Operati
 from operations.operators.dead_letters import review
 from operations.store.controls import audit
 from operations.store.housekeeping.prune import prune
-from sekali.conf import Conf
 from tests.lab.accepting import operator, owner
 from tests.operations.store.strict_kind import SPLIT, accept_one, kill, letter_of
 
@@ -65,7 +63,7 @@ def test_a_user_with_operations_can_be_deleted_in_the_admin(admin_client):
 
 
 def test_pruning_leaves_the_tables_of_the_project_alone(database, monkeypatch):
-    monkeypatch.setattr("operations.store.housekeeping.prune.conf", Conf(SimpleNamespace()))
+    monkeypatch.setattr("operations.store.housekeeping.further", set())  # without the shop's
     Session.objects.create(session_key="old", expire_date="2020-01-01T00:00:00Z")
     prune()
     assert Session.objects.exists()

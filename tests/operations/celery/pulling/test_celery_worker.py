@@ -102,7 +102,7 @@ def test_its_options_choose_the_operations(stack, options, expected):
 
 @pytest.mark.slow
 def test_wake_ups_do_not_pile_up_without_a_prefetch_limit(stack, tmp_path):
-    start(stack, "--prefetch-multiplier=0", WORKER_REMOTE_CONTROL="1")
+    start(stack, NO_PREFETCH_LIMIT="1", WORKER_REMOTE_CONTROL="1")
     row = jobs("calling", gate=(gate := tmp_path / "gate")).get()
     at_gate(gate, 1)
     get_broker()._send([Outgoing(row.kind, str(row.id), row.kind)] * 20)

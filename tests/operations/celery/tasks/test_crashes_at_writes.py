@@ -131,6 +131,7 @@ def test_a_crash_in_a_callback_leaves_no_call_waiting(start):
     assert not unsent()
 
 
+@pytest.mark.usefixtures("durable_app")
 def test_a_misspelt_mode_is_reported():
     with pytest.warns(RuntimeWarning, match="'write' counts as True"):
         testing.drain(crash="write")

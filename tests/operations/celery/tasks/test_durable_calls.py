@@ -178,7 +178,6 @@ def test_update_state_is_progress(task):
     @task(bind=True)
     def export(self):
         self.update_state(state="PROGRESS", meta={"current": 3, "total": 4})
-        return object()  # which Celery allows without a result backend
 
     result = export.delay()
     testing.drain()

@@ -119,8 +119,8 @@ def test_the_projects_worker_prunes_without_any_other_process(site):
     site.env["SEKALI_PRUNE_INTERVAL"] = "1"
     with site.app() as app:
         app.tasks["echo"].delay(1)
-        app.send_task("echo", kwargs={"unknown": 1})
+        app.tasks["create_then_fail"].delay("dead")
     assert Operation.objects.count() == 2
     site.start("-m celery -A briefly worker -l INFO -c 1 --without-mingle", ready="ready.")
     wait_until(lambda: not Operation.objects.exists())
-    assert AuditEntry.objects.get().after == {"celery:echo": 1}
+    assert AuditEntry.objects.get().after == {"celery:create_then_fail": 1}

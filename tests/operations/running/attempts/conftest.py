@@ -15,14 +15,14 @@ def as_worker(database, broker, settings):
     before = copy.deepcopy(projects.settings_dict)
     settings.SEKALI_ROLE = "manage"  # a dispatcher changes it
 
-    def configure(role="worker", **options):
+    def configure(role="worker", *, db=projects, **options):
         connection.close()
-        make_default(projects)
-        projects.settings_dict.update(OPTIONS=options, CONN_MAX_AGE=0)
-        projects.ensure_connection()
+        make_default(db)
+        db.settings_dict.update(OPTIONS=options, CONN_MAX_AGE=0)
+        db.ensure_connection()
         if role == "worker":
             make_default(session.new_connection())
-            projects.close()
+            db.close()
         else:
             session.configure_dispatcher()
 

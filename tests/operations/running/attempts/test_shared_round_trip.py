@@ -7,7 +7,7 @@ from contextlib import nullcontext
 
 import psycopg
 import pytest
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.utils import timezone
 
 from operations import operation
@@ -203,7 +203,7 @@ def test_a_backend_with_its_own_commit_is_not_bypassed(monkeypatch):
         commit()
 
     job = operation("trip.job")(effect).enqueue()
-    monkeypatch.setattr(connection, "commit", own_commit)
+    monkeypatch.setattr(connections["default"], "commit", own_commit)
     pull(job)
     assert open_at_commit == ["INTRANS"]
 

@@ -23,8 +23,8 @@ def _tenants(as_worker, settings, request):
     sql("CREATE SCHEMA b; CREATE TABLE b.scripted_counter AS TABLE scripted_counter")
     sql("UPDATE b.scripted_counter SET name = 'b'")
     plain = connections["default"]
-    connections["default"] = DatabaseWrapper(copy.deepcopy(plain.settings_dict))
-    as_worker()
+    engine = {"ENGINE": "django_tenants.postgresql_backend"}
+    as_worker(db=DatabaseWrapper(copy.deepcopy(plain.settings_dict) | engine))
     yield
     connection.close()
     connections["default"] = plain
