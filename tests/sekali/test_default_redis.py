@@ -3,11 +3,11 @@
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 
-from inventory.supplier_dependency import SUPPLIER
 from locks import Lease
 from locks.cache import cached
 from locks.cache.definition import definitions
 from locks.leases.checks import check_lease_server
+from operations import Dependency
 from operations.http.rate_limits import count_write
 from operations.operators.diagnostics.checks.refused_servers import refusals
 from operations.operators.diagnostics.doctor import servers, work
@@ -62,7 +62,7 @@ def test_without_redis_the_first_use_names_the_setting():
             use()
 
 
-@pytest.mark.usefixtures("_no_redis")
+@pytest.mark.usefixtures("_no_redis", "own_kinds")
 def test_without_redis_the_rest_works(settings, monkeypatch, admin_client):
     monkeypatch.setattr(servers, "uses_cache", lambda: False)
     assert check_lease_server(None) == [*refusals(besides=["DATABASE_URL"])] == []
@@ -70,5 +70,6 @@ def test_without_redis_the_rest_works(settings, monkeypatch, admin_client):
     assert not [each for each in servers.check_cache() if not each.advice]
     settings.SEKALI_RATE_LIMIT = 1
     assert [count_write(7, "without-redis") is None for _ in range(2)] == [True, False]
-    assert SUPPLIER.breaker_state().state == "closed"
+    service = Dependency("without-redis", connect_timeout=1, total_timeout=1)
+    assert service.breaker_state().state == "closed"
     assert b"SEKALI_REDIS_URL" in admin_client.get("/admin/locks/leaserow/").content

@@ -1,6 +1,5 @@
 """What a project could do with its database before the install still works."""
 
-
 import pytest
 from django.contrib.auth.models import User
 from django.contrib.sessions.models import Session
@@ -63,7 +62,7 @@ def test_a_user_with_operations_can_be_deleted_in_the_admin(admin_client):
 
 
 def test_pruning_leaves_the_tables_of_the_project_alone(database, monkeypatch):
-    monkeypatch.setattr("operations.store.housekeeping.further", set())  # without the shop's
+    monkeypatch.setattr("operations.store.housekeeping.prune.further", set())  # without the shop's
     Session.objects.create(session_key="old", expire_date="2020-01-01T00:00:00Z")
     prune()
     assert Session.objects.exists()
