@@ -13,7 +13,7 @@ from operations.observability.metrics import (
     UNCLAIMED,
 )
 
-DIRECTORY = Path(__file__).parents[2] / "operations" / "diagnostics" / "monitoring"
+DIRECTORY = Path(__file__).parents[2] / "operations/operators/diagnostics/monitoring"
 _WIDTH, _HEIGHT = 12, 8
 #: Why a panel may be empty in a project that has only called ``make_durable()``.
 _NEEDS = {

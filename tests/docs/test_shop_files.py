@@ -12,7 +12,7 @@ from tests.host.installation import WHEEL
 
 def files_of_first_table():
     table = re.search(r"(?m)(^\|.*\n)+", read("../purchases/README"))[0]
-    return sorted(set(re.findall(r"\(\.\./\.\./(\S+\.py)\)", table)))
+    return sorted(set(re.findall(r"\(\.\./(\S+\.py)\)", table)))
 
 
 def documented_names():

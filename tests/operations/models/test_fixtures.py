@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 def test_new_operations_follow_the_loaded_ones(database, tmp_path, is_counted):
     ran = []
 
-    @operation("t.ordered", resource="r", order="fifo", atomic=False)
+    @operation("t.ordered", resource="r", order="fifo", on_dead="continue", atomic=False)
     def ordered(claim, name: str):
         claim.step("run", ran.append, name)
         if name == "dead":
