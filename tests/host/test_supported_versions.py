@@ -26,6 +26,7 @@ VERSIONS = {
 }
 FOLDERS = ("tests/contract", "tests/operations/http/idempotency")
 #: The tests to repeat. ``test_project_worker.py`` kills a child of a real worker.
+#: These environments have no Playwright.
 TESTS = {
     "quick": (
         "--suite=quick",
@@ -33,7 +34,7 @@ TESTS = {
         "tests/operations/celery/tasks/test_project_worker.py",
         "tests/sekali/test_private_names.py",
     ),
-    "slow": ("--suite=slow", "--suite=release", *FOLDERS),
+    "slow": ("--suite=slow", "--suite=release", "--ignore-glob=*_in_a_browser.py", *FOLDERS),
 }
 SHOW_VERSIONS = """
 import importlib.metadata, platform
