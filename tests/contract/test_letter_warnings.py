@@ -2,22 +2,18 @@
 
 import logging
 import re
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
 from io import StringIO
 
 import pytest
 from django.core.management import call_command
-from django.db import connection
 
 from locks import Lease, LeaseLost, leased
 from operations import Refused, current_claim
 from operations.operators.bulk_actions.progress import advance_runs
 from operations.operators.dead_letters import finished
-from operations.running.attempts import complete_rescue
-from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.jobs import change, hold
+from tests.contract.lost_claims import DEAD, lose_claim
 from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief
 
@@ -25,7 +21,6 @@ pytestmark = pytest.mark.slow
 
 __all__ = ["chief"]
 
-DEAD = "Retries and dead letters"
 LETTERS = "/admin/operations/deadletter/"
 REPLAY = f"{LETTERS}decide/?action=replay"
 NO_RETRY = {"max_retries": 0}
@@ -34,17 +29,6 @@ NO_RETRY = {"max_retries": 0}
 def boxes(response):
     assert response.status_code == 200
     return " ".join(re.findall('<li class="warning">(.*?)</li>', response.text))
-
-
-def lose_claim():
-    """Rescue the running call on another connection, as a dispatcher does."""
-
-    def run():
-        with closing(connection):
-            complete_rescue(*rescue.rescue_claims_of("contract"), lambda _: None)
-
-    with ThreadPoolExecutor() as pool:
-        pool.submit(run).result()
 
 
 @feature(DEAD)

@@ -15,7 +15,7 @@ from operations.store.ended import dead_letters
 from operations.store.ending import rescue, taking_back
 from tests.contract import feature
 from tests.contract.jobs import Tasks, act_as_child
-from tests.contract.test_letter_warnings import DEAD, lose_claim
+from tests.contract.lost_claims import DEAD, lose_claim
 
 pytestmark = pytest.mark.slow
 
