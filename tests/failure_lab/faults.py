@@ -175,7 +175,6 @@ class Faults:
             # After a wipe the queues are new, and RabbitMQ would never start them again. A worker
             # consumes once it has declared all of them.
             wait_until(self.broker.has_consumers, message="no worker consumes")
-            self.broker.settle()
         _kill_server(self.broker)
 
     def broker_frozen(self) -> None:

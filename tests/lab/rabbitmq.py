@@ -174,7 +174,7 @@ class RabbitServer(Server):
     def close(self) -> None:
         """Kill the node and its name server."""
         if self._process:
-            self.kill()
+            super().kill()
         if self._epmd:
             self._epmd.kill()
             self._epmd.wait()
@@ -226,14 +226,15 @@ class RabbitServer(Server):
         copy.rename(data)
         self.start()
 
-    def settle(self) -> None:
-        """Write new queues to disk.
+    def kill(self) -> None:
+        """Write new queues to disk, and ``kill -9`` the node.
 
         A node keeps the names of new quorum queues in memory for some seconds. If it is killed
         before, these queues do not work after its restart.
         """
-        if isinstance(self._node, Node):
+        if self._running().poll() is None and not self._frozen:
             self.evaluate("[dets:sync(Table) || Table <- dets:all()].")
+        super().kill()
 
     def close_connections(self) -> None:
         """Those of all clients."""
