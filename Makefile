@@ -73,7 +73,8 @@ coverage: $(INSTALLED_DEV) ## branch coverage of every process; SUITES=quick sel
 SECONDS ?= 600
 chaos: $(INSTALLED_DEV) ## random faults on each broker; SECONDS=600 SEED=7 repeats a run
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest -s \
-		$(DRILLS) tests/failure_lab/test_shop_tasks.py tests/failure_lab/test_idempotent_view.py
+		$(addprefix tests/failure_lab/,test_failure_lab.py test_task_endpoint.py \
+		test_shop_tasks.py test_idempotent_view.py)
 
 OPERATIONS ?= 100000
 soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEED=7 THREADS=8
