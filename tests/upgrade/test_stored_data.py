@@ -1,6 +1,7 @@
 """What an earlier release stored, with its own code, opens whole and runs to its end."""
 
 import json
+import re
 import sys
 from contextlib import closing
 from types import SimpleNamespace
@@ -200,7 +201,8 @@ def test_a_projects_tasks_steps_and_responses_go_on(
     env = {
         "PYTHONPATH": f"{TREE}:{APPS}",
         "DJANGO_SETTINGS_MODULE": "depot.settings",
-        "REDIS_URL": broker.url,
+        # The shop's worker of ``upgraded`` may still read the queue ``celery`` in database 0.
+        "REDIS_URL": re.sub(r"/\d*$", "/5", broker.url),
         "MINOR": str(minor),
         "C_FORCE_ROOT": "1",
     }
