@@ -37,7 +37,8 @@ def _check_and_run(task: Any, function: Any) -> Any:
 
 
 def _wait_for(task: Any, args: Any, kwargs: Any) -> NotReady | None:
-    if arguments.is_decorated(task):  # the decorator may add or remove arguments
+    # ``typing=False`` turns the checking of arguments off, and a decorator may add or remove some.
+    if not task.typing or arguments.is_decorated(task):
         return None
     try:
         arguments.parameters(task).bind(*args, **kwargs)

@@ -174,6 +174,12 @@ def test_a_type_error_of_the_function_fails_at_once(app, child):
     assert DeadLetter.objects.get().error_type == "TypeError"
 
 
+def test_unfit_arguments_fail_at_once_if_the_task_turns_their_check_off(app, child):
+    call_with_channel(app, lambda pk: None, typing=False)
+    assert attempt(child).state == "dead"
+    assert DeadLetter.objects.get().error_type == "TypeError"
+
+
 def test_unfit_arguments_fail_a_test_at_once(app):
     task = call_with_channel(app, lambda pk: None)
     with pytest.raises(TypeError, match="channel"):
