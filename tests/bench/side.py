@@ -120,14 +120,15 @@ class Side(ExitStack):
         self.env = {
             "PATH": os.environ["PATH"],
             "DJANGO_SETTINGS_MODULE": "tests.bench.shop.settings",
-            "PYTHONPATH": "" if tool == "sekali" else PEERS,
+            "PYTHONPATH": env.pop("PYTHONPATH", "" if tool == "sekali" else PEERS),
             "BENCH_TOOL": tool,
             "BENCH_TALLY": str(self.tally),
             "BROKER_URL": broker.url,
             **dict.fromkeys(("LOCKS_URL", "CACHE_URL"), lab.broker.url),
         }
         if source:
-            self.env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": f"{source}{os.pathsep}{TREE}"}
+            paths = filter(None, (str(source), str(TREE), self.env["PYTHONPATH"]))
+            self.env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(paths)}
             self.env["SEKALI_DEFAULTS"] = "0.17"  # 0.17.0 needs this, and later commits ignore it
         self._template = f"{tool}_{source.name}_template" if source else f"{tool}_template"
         self._own_env = env

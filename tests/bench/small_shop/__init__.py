@@ -12,4 +12,4 @@ app.autodiscover_tasks()
 if IS_DURABLE:
     from operations.celery import make_durable
 
-    make_durable(app)
+    make_durable(app, rerun_lost="declared")
