@@ -1,13 +1,14 @@
 """The database in which this app keeps its rows and the sequence of fences."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
 from django.db import connections
 
 from sekali.conf import conf
+from sekali.context_values import holding
 
 #: Whether the code runs inside :func:`beside_transaction`.
 is_beside_transaction = ContextVar("beside_transaction", default=False)
@@ -19,14 +20,9 @@ def database_alias() -> str:
     return alias
 
 
-@contextmanager
-def beside_transaction() -> Iterator[None]:
+def beside_transaction() -> AbstractContextManager[None]:
     """Allow leases in PostgreSQL inside a transaction, where they use :func:`own_connection`."""
-    token = is_beside_transaction.set(True)
-    try:
-        yield
-    finally:
-        is_beside_transaction.reset(token)
+    return holding(is_beside_transaction, True)
 
 
 @contextmanager

@@ -1,7 +1,6 @@
 """Says who the current tenant is: the middleware's scope, or else the connection's schema."""
 
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import Any
 from urllib.parse import quote
@@ -12,6 +11,7 @@ from django.contrib.auth import get_user_model
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models import Model
 
+from sekali.context_values import holding
 from sekali.middleware import installed
 
 _inherited: ContextVar[str | None] = ContextVar("inherited_scope", default=None)
@@ -79,14 +79,9 @@ def as_scope(tenant: Any) -> Any:
     return str(id) if isinstance(id, int | UUID) else id
 
 
-@contextmanager
-def inheriting(stored_scope: str) -> Iterator[None]:
+def inheriting(stored_scope: str) -> AbstractContextManager[None]:
     """Let :func:`scope` return a stored call's scope in this block, without asking middleware."""
-    token = _inherited.set(stored_scope)
-    try:
-        yield
-    finally:
-        _inherited.reset(token)
+    return holding(_inherited, stored_scope)
 
 
 def _connection() -> object:

@@ -4,12 +4,13 @@ Sekali doesn't know when such a call changes its data. So the call reads those v
 source, and deletes them before each call that it makes, which may start at once.
 """
 
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import cached_property
 
 from sekali import lazy
+from sekali.context_values import holding
 
 # A web process that only calls tasks must not import the Redis client.
 _deleter = lazy.function("locks.cache.invalidation:deleter_before_calls")
@@ -36,14 +37,9 @@ class _Call:
 current: ContextVar[tuple[_Call, ...]] = ContextVar("invalidating_calls", default=())
 
 
-@contextmanager
-def invalidating(find_keys: Callable[[], Iterable[str]]) -> Iterator[None]:
+def invalidating(find_keys: Callable[[], Iterable[str]]) -> AbstractContextManager[None]:
     """Run the block as a call whose ``invalidates`` has the keys that ``find_keys`` returns."""
-    token = current.set((*current.get(), _Call(find_keys)))
-    try:
-        yield
-    finally:
-        current.reset(token)
+    return holding(current, (*current.get(), _Call(find_keys)))
 
 
 def before_call() -> None:

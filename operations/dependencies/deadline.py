@@ -2,21 +2,17 @@
 
 import math
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
+
+from sekali.context_values import holding
 
 _deadline: ContextVar[float] = ContextVar("sekali_call_deadline", default=math.inf)
 
 
-@contextmanager
-def within(seconds: float) -> Iterator[None]:
+def within(seconds: float) -> AbstractContextManager[None]:
     """Set a deadline for the block, which :func:`left` reports. An earlier outer deadline stays."""
-    token = _deadline.set(min(_deadline.get(), time.monotonic() + seconds))
-    try:
-        yield
-    finally:
-        _deadline.reset(token)
+    return holding(_deadline, min(_deadline.get(), time.monotonic() + seconds))
 
 
 def left() -> float:

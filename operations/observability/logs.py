@@ -16,8 +16,8 @@ or ``process``.
 import json
 import logging
 import time
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import Context, ContextVar, copy_context
 from uuid import UUID
 
@@ -26,41 +26,56 @@ from operations.formats.task_ids import task_id_of
 from operations.observability import tracebacks, traces
 from operations.observability.redaction import redact, redact_value
 from operations.observability.stored_text import TEXT_LIMIT
+from sekali.context_values import holding
 from sekali.one_line import one_line, quoted
 from sekali.reporting import GuardedLogger, completers
 
-_context: ContextVar[dict[str, object]] = ContextVar("sekali_log_context", default={})  # noqa: B039
+_context: ContextVar[Callable[[], dict[str, object]]] = ContextVar("log_context", default=dict)
 
 _IDS = ("request_id", "operation_id", "job_id", "idempotency_key", "resource", "kind", "trace_id")
 #: Attributes of every record. All others come from ``extra``.
 _STANDARD = frozenset(logging.makeLogRecord({}).__dict__) | {"message", "asctime", "taskName"}
 
 
-@contextmanager
-def context(**ids: object) -> Iterator[None]:
+class _Fields:
+    """The fields of a :func:`context`. Most calls log nothing, so these are found on first use."""
+
+    __slots__ = ("_find", "_found", "_outer")
+
+    def __init__(self, find: Callable[[], dict[str, object]]) -> None:
+        self._outer, self._find = _context.get(), find
+        self._found: dict[str, object] | None = None
+
+    def __call__(self) -> dict[str, object]:
+        if self._found is None:
+            own = {name: value for name, value in self._find().items() if value != ""}
+            self._found = self._outer() | own
+        return self._found
+
+
+def context(**ids: object) -> AbstractContextManager[object]:
     """Add these fields to each line that is logged inside the block. Empty values are left out."""
-    token = _context.set(
-        {**_context.get(), **{name: value for name, value in ids.items() if value != ""}}
-    )
-    try:
-        yield
-    finally:
-        _context.reset(token)
+    return holding(_context, _Fields(lambda: ids))
 
 
-def operation_context(id: UUID, **ids: object) -> AbstractContextManager[None]:
+def operation_context(id: UUID, **ids: object) -> AbstractContextManager[object]:
     """Return a :func:`context` that adds a call's ``operation_id`` and Celery ``job_id``."""
-    return context(operation_id=str(id), job_id=task_id_of(id), **ids)
+    fields = _Fields(lambda: {"operation_id": str(id), "job_id": task_id_of(id), **ids})
+    return holding(_context, fields)
+
+
+def _ids() -> dict[str, object]:
+    return _context.get()()
 
 
 def current(name: str) -> str:
     """Return the value of a field of :func:`context`, or an empty string."""
-    return str(_context.get().get(name, ""))
+    return str(_ids().get(name, ""))
 
 
 def current_fields() -> dict[str, object]:
     """Return a copy of all fields of :func:`context`."""
-    return dict(_context.get())
+    return dict(_ids())
 
 
 class ContextFilter(logging.Filter):
@@ -71,7 +86,7 @@ class ContextFilter(logging.Filter):
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        for name, value in (dict.fromkeys(_IDS, "-") | _context.get()).items():
+        for name, value in (dict.fromkeys(_IDS, "-") | _ids()).items():
             vars(record).setdefault(name, value)
         return True
 
@@ -84,7 +99,7 @@ def get_logger(name: str) -> GuardedLogger:
 
 
 def _complete(record: logging.LogRecord) -> bool:
-    vars(record).update(_context.get() | vars(record))
+    vars(record).update(_ids() | vars(record))
     if record.exc_info and (error := record.exc_info[1]) is not None:
         record.exc_info = tracebacks.from_users_frame(error)
         # Store the redacted traceback, which the standard formatter uses instead of making its own.
@@ -141,11 +156,11 @@ def _traceback_of(record: logging.LogRecord) -> str:
 
 def _fields_of(record: logging.LogRecord) -> dict[str, object]:
     """Return the fields of :func:`context`, and those of ``extra`` without secrets."""
-    return {**_context.get(), **_extra_of(record)}
+    return {**_ids(), **_extra_of(record)}
 
 
 def _extra_of(record: logging.LogRecord) -> dict[str, object]:
-    ids = _context.get()
+    ids = _ids()
     extra = {
         name: value
         for name, value in vars(record).items()

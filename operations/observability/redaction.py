@@ -11,7 +11,7 @@ have recognized a secret.
 import re
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from decimal import Decimal
 from functools import cache
@@ -36,6 +36,7 @@ from operations.observability.secret_patterns import (
     name_as_text,
     without,
 )
+from sekali.context_values import holding
 from sekali.hidden_text import HIDDEN
 from sekali.name_templates import respelled
 
@@ -85,7 +86,7 @@ class _FoundLater(Values):
     def __getattr__(self, name: str) -> set[str]:
         if name != "texts":
             raise AttributeError(name)
-        with _hiding([]):
+        with holding(_personal, []):
             self.texts = _texts_in(self._find())
         return self.texts
 
@@ -97,21 +98,12 @@ def hiding(values: Iterable[Any]) -> AbstractContextManager[None]:
         for texts
     """
     found = _texts_in(values)
-    return _hiding([Values(found)] if found else [])
+    return holding(_personal, [Values(found)] if found else [])
 
 
 def hiding_found(find: Callable[[], Iterable[Any]]) -> AbstractContextManager[None]:
     """Like :func:`hiding`, but call ``find`` for the values only once a text must be redacted."""
-    return _hiding([_FoundLater(find)])
-
-
-@contextmanager
-def _hiding(hidden: list[Values]) -> Iterator[None]:
-    token = _personal.set(hidden)
-    try:
-        yield
-    finally:
-        _personal.reset(token)
+    return holding(_personal, [_FoundLater(find)])
 
 
 def _texts_in(values: Iterable[Any]) -> set[str]:

@@ -3,8 +3,8 @@
 The calls are already stored, so the dispatcher makes up for a message that could not be published.
 """
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 from django.db import transaction
@@ -12,6 +12,7 @@ from django.db import transaction
 from operations.calling.broker.selection import get_broker
 from operations.observability import logs
 from operations.store.waiting.messages import Envelope
+from sekali.context_values import holding
 
 log = logs.get_logger(__name__)
 
@@ -34,11 +35,6 @@ def publish(*envelopes: Envelope) -> None:
         log.exception("message_not_published", extra={"operation_id": str(envelopes[0].id)})
 
 
-@contextmanager
-def collecting() -> Iterator[list[Envelope]]:
+def collecting() -> AbstractContextManager[list[Envelope]]:
     """Put what this block would publish into a list, for code that must not wait for the broker."""
-    token = _collected.set(envelopes := list[Envelope]())
-    try:
-        yield envelopes
-    finally:
-        _collected.reset(token)
+    return holding(_collected, list[Envelope]())

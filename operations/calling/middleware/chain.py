@@ -6,7 +6,7 @@ to another place in the list, while calls wait.
 
 import json
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
@@ -74,13 +74,20 @@ def surrounds_attempts() -> bool:
     return any(hasattr(each, "around") for each in installed().values())
 
 
-@contextmanager
-def around(claim: Any) -> Iterator[None]:
+def around(claim: Any) -> AbstractContextManager[None]:
     """Enter each middleware's ``around()`` for one attempt.
 
     :raises NotReady: the caller had middleware that this worker lacks. Without that middleware, the
         handler could work for the wrong tenant
     """
+    if claim.row.captured or installed():
+        return _around(claim)
+    claim.middleware_entered()
+    return nullcontext()
+
+
+@contextmanager
+def _around(claim: Any) -> Iterator[None]:
     captured, middleware = claim.row.captured or {}, installed()
     if unknown := captured.keys() - middleware.keys() - {FAILURE, TICK}:
         why = f"This worker's SEKALI_MIDDLEWARE has no class named {min(unknown)}."

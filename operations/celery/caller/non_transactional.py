@@ -1,7 +1,7 @@
 """``transactional=False``: which calls leave their caller's transaction, and how they commit."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 
 from django.db import DEFAULT_DB_ALIAS, OperationalError, connections, transaction
@@ -14,6 +14,7 @@ from operations.celery.caller.call import OutgoingCall
 from operations.celery.tasks import durability
 from operations.store.accepting.unique_values import KEEP_PATIENCE
 from operations.store.database import execute
+from sekali.context_values import holding
 from sekali.error_causes import causes_of
 
 #: Limits how long the separate connection waits for a lock. Other calls hold a lock for
@@ -44,14 +45,9 @@ def applies_to(call: OutgoingCall) -> bool:
     return job is None or not job.is_in_own_transaction
 
 
-@contextmanager
-def suspended() -> Iterator[None]:
+def suspended() -> AbstractContextManager[None]:
     """Ignore ``transactional=False`` in this block: calls stay in their caller's transaction."""
-    token = _is_suspended.set(True)
-    try:
-        yield
-    finally:
-        _is_suspended.reset(token)
+    return holding(_is_suspended, True)
 
 
 @contextmanager

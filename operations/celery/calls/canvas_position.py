@@ -6,8 +6,8 @@ leading group is its own root.
 
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
@@ -18,6 +18,7 @@ from operations.formats.celery_kinds import FOLLOW_UP_KEY
 from operations.formats.stored_call import StoredCall
 from operations.formats.task_ids import operation_id_of
 from operations.store.database import fetch_one
+from sekali.context_values import holding
 
 if TYPE_CHECKING:
     from operations.running.attempts.claim import Claim
@@ -68,13 +69,8 @@ class Origin:
         self.calls[call.kind.name] += 1
         return f"{self.keys}:{self.calls[call.kind.name]:012x}"
 
-    @contextmanager
-    def entered(self) -> Iterator[None]:
-        token = origin.set(self)
-        try:
-            yield
-        finally:
-            origin.reset(token)
+    def entered(self) -> AbstractContextManager[None]:
+        return holding(origin, self)
 
 
 origin: ContextVar[Origin | None] = ContextVar("origin_of_calls", default=None)

@@ -8,14 +8,15 @@ result.
 
 import sys
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import cache
 from typing import Any
 
 from operations.celery.caller import hooks
 from operations.celery.calls import own_connection
+from sekali.context_values import holding
 
 #: The part of the task's remaining time in which the backend may try again. The last try can take
 #: as long once more, and handlers such as ``on_success()`` need the rest.
@@ -24,16 +25,11 @@ SHARE = 1 / 3
 _began: ContextVar[float | None] = ContextVar("limited_since", default=None)
 
 
-@contextmanager
-def limited(backend: Any) -> Iterator[None]:
+def limited(backend: Any) -> AbstractContextManager[None]:
     """Limit the backend's retries in this block to ``SHARE`` of the task's remaining time."""
     cls: type = backend.__class__
     _install(cls)
-    token = _began.set(time.monotonic())
-    try:
-        yield
-    finally:
-        _began.reset(token)
+    return holding(_began, time.monotonic())
 
 
 @cache

@@ -14,8 +14,8 @@ import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache, wraps
@@ -30,6 +30,7 @@ from operations.celery.calls import own_connection
 from operations.running.attempts import session, session_changes
 from operations.store.database import deadline, is_alive, poolers
 from operations.store.database.connecting import Connect, intercept
+from sekali.context_values import holding
 
 Raw = psycopg.Connection[Any]
 
@@ -98,19 +99,10 @@ _is_keeping: ContextVar[bool] = ContextVar("is_keeping", default=False)
 _connecting: ContextVar[_Connecting | None] = ContextVar("connecting", default=None)
 
 
-@contextmanager
-def _set(variable: ContextVar[Any], value: object) -> Iterator[None]:
-    token = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(token)
-
-
 def for_task() -> AbstractContextManager[None]:
     """Return a context in which this thread's new connections reuse the kept sessions."""
     _install()
-    return _set(_task, (os.getpid(), threading.get_ident()))
+    return holding(_task, (os.getpid(), threading.get_ident()))
 
 
 def instead_of_closing(fixup: Any) -> AbstractContextManager[None]:
@@ -118,7 +110,7 @@ def instead_of_closing(fixup: Any) -> AbstractContextManager[None]:
 
     It surrounds only Celery's clean-up. If a task closes a connection itself, the session ends.
     """
-    return _set(_is_keeping, _is_in_task() and not getattr(fixup, "db_reuse_max", None))
+    return holding(_is_keeping, _is_in_task() and not getattr(fixup, "db_reuse_max", None))
 
 
 def _is_in_task() -> bool:
@@ -137,7 +129,7 @@ def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
     database.note_connection(now)
     connecting = _Connecting(kept := _take(db.alias, database))
     try:
-        with _set(_connecting, connecting):
+        with holding(_connecting, connecting):
             raw = connect(db, parameters)
     finally:
         if connecting.offer:

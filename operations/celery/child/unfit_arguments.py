@@ -1,6 +1,7 @@
 """Defers a call whose arguments don't fit its task, since newer code may take them."""
 
 import inspect
+from functools import lru_cache
 from typing import Any
 
 from celery.exceptions import Retry
@@ -41,8 +42,14 @@ def _wait_for(task: Any, args: Any, kwargs: Any) -> NotReady | None:
     if not task.typing or arguments.is_decorated(task):
         return None
     try:
-        arguments.parameters(task).bind(*args, **kwargs)
+        _bind(task, len(args), tuple(kwargs))
     except TypeError as error:
         why = f"The arguments don't fit the task on this worker: {error}."
         return NotReady(conf.SEKALI_PARK_DELAY, why)
     return None
+
+
+@lru_cache(maxsize=1_000)
+def _bind(task: Any, count: int, names: tuple[str, ...]) -> None:
+    """Raise ``TypeError`` unless ``count`` positional arguments and these names fit the task."""
+    arguments.parameters(task).bind(*range(count), **dict.fromkeys(names))

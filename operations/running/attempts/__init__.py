@@ -8,7 +8,8 @@ To *settle* is to store the attempt's outcome.
    - ``fence`` has the transactions that commit only while the worker holds the claim.
    - ``heartbeat`` keeps the claim and the lease alive.
    - ``batch`` takes several calls through the executor as one attempt.
-   - ``admissions`` asks the declared dependencies whether the handler may start.
+   - ``obstacles`` decides whether the handler may start, and ``admissions`` asks the declared
+     dependencies.
 
 2. The handler runs:
 
@@ -28,6 +29,7 @@ To *settle* is to store the attempt's outcome.
 4. The attempt ends:
 
    - ``endings`` turns an exception into a retry, a refusal, a deferral or a dead letter.
+   - ``settling`` stores the outcome, and ``reports`` logs, traces and counts the attempt.
    - ``repeats`` limits how often a call runs again after a deadlock or a lost lease.
    - ``unseen_commits`` applies ``invalidates=`` after a handler that is not atomic.
    - ``release`` releases the lease, and wakes a worker for the next call on the resource.

@@ -7,8 +7,7 @@ far, because that attempt may hang or be killed.
 import logging
 import time
 from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
 from django.db import Error
@@ -21,6 +20,7 @@ from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.database import Row, execute, persistently
 from operations.store.shared_sql import CLAIM_IS_HELD, claim_parameters
 from sekali.conf import conf
+from sekali.context_values import holding
 
 log = logs.get_logger(__name__)
 
@@ -78,13 +78,8 @@ class StoredLog:
     def size(self) -> int:
         return self._first_size + self._last_size
 
-    @contextmanager
-    def collecting(self) -> Iterator[None]:
-        token = _current.set(self)
-        try:
-            yield
-        finally:
-            _current.reset(token)
+    def collecting(self) -> AbstractContextManager[None]:
+        return holding(_current, self)
 
     def add(self, line: str) -> None:
         if not self._last and self._first_size + len(line) <= HALF:

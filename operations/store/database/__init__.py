@@ -444,6 +444,11 @@ def persistently(
                 raise DatabaseUnavailable(reason) from error
 
 
+def patiently(statement: Callable[[], T], again: Callable[[], T] | None = None) -> T:
+    """Run ``statement``, retrying for up to ``SEKALI_CLAIM_TTL`` while the database is down."""
+    return persistently(statement, again=again, patience=conf.SEKALI_CLAIM_TTL)
+
+
 @contextmanager
 def read_committed() -> Iterator[None]:
     """Run the block in ``atomic()``, at READ COMMITTED unless a transaction is already open.

@@ -26,6 +26,7 @@ from psycopg.pq import TransactionStatus
 
 from operations.store.database import poolers
 from sekali import fork_gate
+from sekali.context_values import holding
 from sekali.error_causes import causes_of
 
 #: After ``USUAL`` seconds without a response, a second connection asks whether the server is busy.
@@ -87,7 +88,9 @@ def within(
     outer = _limits.get()
     to_connect = min(to_connect or seconds, outer.to_connect)
     until = min(time.monotonic() + in_all, outer.until)
-    return _Limited(_Limits(min(seconds, outer.strict), outer.unless_busy, to_connect, until))
+    return holding(
+        _limits, _Limits(min(seconds, outer.strict), outer.unless_busy, to_connect, until)
+    )
 
 
 def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
@@ -98,7 +101,7 @@ def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
     outer = _limits.get()
     default = outer.unless_busy if outer.unless_busy < math.inf else USUAL
     usual = min(seconds or default, outer.unless_busy)
-    return _Limited(_Limits(outer.strict, usual, outer.to_connect, outer.until))
+    return holding(_limits, _Limits(outer.strict, usual, outer.to_connect, outer.until))
 
 
 def is_strict() -> bool:
@@ -114,24 +117,6 @@ def time_to_connect() -> float:
 def has_expired(error: BaseException | None) -> bool:
     """Whether a deadline is the cause of this error."""
     return any(isinstance(each, NoResponse | ConnectionTimeout) for each in causes_of(error))
-
-
-class _Limited:
-    """A context manager that puts limits in force inside its block.
-
-    This is a class because ``@contextmanager`` would cost each statement much more.
-    """
-
-    __slots__ = ("_new", "_token")
-
-    def __init__(self, limits: _Limits) -> None:
-        self._new = limits
-
-    def __enter__(self) -> None:
-        self._token = _limits.set(self._new)
-
-    def __exit__(self, *_: object) -> None:
-        _limits.reset(self._token)
 
 
 def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits) -> PQGen[Any]:
@@ -188,7 +173,10 @@ def _is_busy(raw: psycopg.Connection[Any]) -> bool:
     server |= {"password": info.password, "connect_timeout": math.ceil(TO_CONNECT)}
     try:
         connect = fork_gate.resting(after=HANDSHAKE)(psycopg.connect)
-        with _Limited(_Limits(TO_RESPOND)), connect(info.dsn, autocommit=True, **server) as other:
+        with (
+            holding(_limits, _Limits(TO_RESPOND)),
+            connect(info.dsn, autocommit=True, **server) as other,
+        ):
             sessions = {"is_direct": poolers.is_direct(other), "silent": info.backend_pid}
             cursor = psycopg.ClientCursor(other).execute(_IS_BUSY, sessions)
             cursor.nextset()

@@ -11,6 +11,7 @@ from copy import copy
 from dataclasses import dataclass
 from functools import cache
 from itertools import count
+from types import NoneType
 from typing import Any, NamedTuple
 
 import psycopg
@@ -321,21 +322,25 @@ def _specialized(sql: str, parameters: Row) -> tuple[str, list[Any]]:
     PostgreSQL sets up every part of a plan at each execution. Given these constants, the planner
     leaves out the parts that they switch off, so an option costs nothing where it is not used.
     """
-    constants = [
-        (name, value)
-        for name, value in parameters.items()
-        if value is None or type(value) is bool or value == ""
-    ]
-    query, names = _numbered(sql, tuple(constants))
-    return query, [parameters[name] for name in names]
+    values = parameters.values()
+    types, truths = tuple(map(type, values)), tuple(map(bool, values))
+    query, names = _numbered(sql, tuple(parameters), types, truths)
+    return query, list(map(parameters.__getitem__, names))
 
 
 @cache
-def _numbered(sql: str, constants: tuple[tuple[str, Any], ...]) -> tuple[str, list[str]]:
+def _numbered(
+    sql: str, given: tuple[str, ...], types: tuple[type, ...], truths: tuple[bool, ...]
+) -> tuple[str, list[str]]:
     """Replace each ``%(name)s`` by its constant, or else by ``$1``, ``$2`` and so on.
 
-    Return the SQL, and the names of the numbered parameters in order.
+    A value's type and truth tell whether the value is a constant, and which one. Return the SQL,
+    and the names of the numbered parameters in order.
     """
-    written = {name: quote(value) for name, value in constants}
+    written = {
+        name: quote(truth if type_ is bool else None if type_ is NoneType else "")
+        for name, type_, truth in zip(given, types, truths, strict=True)
+        if type_ in (bool, NoneType) or (issubclass(type_, str) and not truth)
+    }
     names = sorted(set(re.findall(r"%\((\w+)\)s", sql)) - written.keys())
     return sql % (written | {name: f"${n}" for n, name in enumerate(names, 1)}), names

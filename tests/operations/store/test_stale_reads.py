@@ -8,9 +8,8 @@ from django.db import connection
 from operations import OperationNotFound, operation
 from operations.calling.handles import Handle
 from operations.models import Operation
-from operations.running.attempts.executor import patiently
 from operations.store.claiming import claims
-from operations.store.database import DatabaseUnavailable, persistently
+from operations.store.database import DatabaseUnavailable, patiently, persistently
 from operations.store.ended import reading
 from operations.store.waiting import delivery
 from tests.lab.connecting import connected_with

@@ -19,9 +19,9 @@ from operations.definitions import Kind
 from operations.errors import ClaimLost
 from operations.running.attempts import Claim, DeliveryOutcome
 from operations.running.attempts.endings import AnyEnding
-from operations.running.attempts.executor import Executor, patiently
+from operations.running.attempts.executor import Executor
 from operations.store.claiming.candidates import Candidates
-from operations.store.database import Pipelined
+from operations.store.database import Pipelined, patiently
 from operations.store.ending import rescue
 
 #: Seconds between two checks whether the worker is stopping, while a turn waits at the gate.

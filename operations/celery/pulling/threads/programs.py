@@ -9,7 +9,7 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar
 from functools import wraps
 from multiprocessing.process import BaseProcess
@@ -19,6 +19,7 @@ from typing import Any
 import psutil
 
 from operations.celery.pulling import processes
+from sekali.context_values import holding
 
 #: Helper processes that belong to no attempt. The first attempt that needs one starts it for the
 #: whole worker process.
@@ -93,10 +94,5 @@ def _noting(start: Callable[..., None]) -> Any:
     return noting
 
 
-@contextmanager
-def collecting() -> Iterator[Programs]:
-    token = _current.set(programs := Programs())
-    try:
-        yield programs
-    finally:
-        _current.reset(token)
+def collecting() -> AbstractContextManager[Programs]:
+    return holding(_current, Programs())
