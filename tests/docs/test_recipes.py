@@ -9,9 +9,8 @@ from django.contrib.auth.models import Group
 from kombu import serialization
 
 from operations import testing
-from operations.models import Operation
+from operations.models import Attempt, Operation
 from operations.observability import setting_secrets
-from tests.docs.pages import read
 from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
@@ -36,19 +35,27 @@ def encrypting():
     serialization.unregister("encrypting")
 
 
-def test_encrypted_arguments_are_stored_as_text_unless_they_are_masked(db, durable_app, encrypting):
-    task = declare(durable_app, pay, name="pay", serializer=encrypting)
-    masks = dict(re.findall(r'(\w+repr)="(\w+)"', read("security")))
+@pytest.mark.parametrize("masks", [{}, {"argsrepr": "hidden", "kwargsrepr": "hidden"}])
+def test_encrypted_arguments_are_not_stored_as_text(db, durable_app, encrypting, masks):
+    durable_app.conf.accept_content, seen = [encrypting], []
 
-    def readable(**options):
-        call = task.apply_async(["Jane's account"], {"card": "Jane's card"}, **options)
-        (row,) = Operation.objects.values()
-        assert call.id in str(row)
-        Operation.objects.all().delete()
-        return set(re.findall("account|card", str(row)))
+    def pay(account, card=""):
+        seen.append((account, card))
+        if len(seen) == 1:
+            raise task.retry(countdown=0)
 
+    def readable():
+        return set(re.findall(r"Janes (\w+)", str([*calls.values(), *Attempt.objects.values()])))
+
+    calls, keep = Operation.objects.all(), {"keep_arguments": True}
+    task = declare(durable_app, pay, name="pay", serializer=encrypting, sekali=keep)
+    task.apply_async(["Janes account"], {"card": "Janes card"}, **masks)
+    assert readable() == set()
+    testing.drain(skip_waits=True)
+    assert (readable(), seen) == (set(), [("Janes account", "Janes card")] * 2)
+
+    task.apply_async(["Janes account"], {"card": "Janes card"}, serializer="json")
     assert readable() == {"account", "card"}
-    assert readable(**masks) == set()
 
 
 def test_a_setting_that_repeats_an_unknown_secret_hides_it(settings):

@@ -33,6 +33,10 @@ _DELIVERY = ("exchange", "routing_key", "priority")
 #: The properties that a copy of a received message keeps. ``MessageGroupId`` is for a FIFO queue on
 #: SQS.
 _REPEATED = (*_PROPERTIES, *_DELIVERY, "delivery_mode", "MessageGroupId")
+#: The content types of Celery's own serializers. Any other serializer may encrypt the body.
+_UNENCRYPTED = {
+    f"application/{name}" for name in ("json", "x-python-serialize", "x-yaml", "x-msgpack", "data")
+}
 
 
 @dataclass
@@ -159,14 +163,15 @@ class Message:
             args, kwargs, canvas = data
             if str(request.get("argsrepr")).startswith("["):
                 notes |= Notes(list=True)  # ``args`` was a list, while ``delay()`` passes a tuple
-            for name in self.default_reprs:
-                request.pop(name, None)  # a default repr would store the arguments a second time
             args, kwargs = codec.packed(args), codec.packed(kwargs)
             request |= {name: canvas[name] for name in CANVAS if canvas.get(name) is not None}
         else:
             body = self.body.encode() if isinstance(self.body, str) else self.body
             args, kwargs = base64.b64encode(body).decode(), {}
             notes |= Notes(opaque=True)
+        # A default repr would store the arguments a second time, or reveal encrypted ones.
+        for name in self.default_reprs if data or self.content_type not in _UNENCRYPTED else ():
+            request.pop(name, None)
         unchecked = request.keys() & CANVAS if is_storable else request
         if unfit := [name for name in unchecked if not codec.is_storable(request[name])]:
             notes |= Notes(packed={name: json.dumps(request.pop(name)) for name in unfit})
