@@ -242,8 +242,9 @@ class SubmitView(ApiView):
             if is_other or clients.is_of_other_tenant(call, scope):
                 raise clients.other_client()
 
+        shares_keys = is_compared and owner is None and not client.stored
         try:
-            accepted = submission.accept(lambda: self._read(request, submission, wait))
+            accepted = submission.accept(lambda: self._read(request, submission, wait, shares_keys))
         except KeyReused as error:
             check_client(error.operation)
             raise _key_reused(error, request) from error
@@ -291,10 +292,11 @@ class SubmitView(ApiView):
         return [each for each in keys if each != (owner, scope.name)]
 
     def _read(
-        self, request: Request, submission: Submission, wait: float | None
+        self, request: Request, submission: Submission, wait: float | None, shares_keys: bool
     ) -> Accepted | None:
         """Validate the request and fill in ``submission``, or raise an error to reject it.
 
+        :param shares_keys: nothing tells this client from others
         :returns: the earlier call if the request has proved to be a duplicate, or else None
         """
         submission.key = self._key(request)
@@ -311,6 +313,8 @@ class SubmitView(ApiView):
         is_task = submission.kind.task is not None
         self._hidden = Filter(submission.kind, {"args": [], "kwargs": body} if is_task else body)
         serializer = submission.receive(body, url=self._url_parameters(), make=self.get_serializer)
+        if shares_keys:  # after ``receive()``, so that a short key which is stored gets its call
+            idempotency_key.require_unguessable(submission.key)
         if self._awaits_throttles and (earlier := submission.earlier()):
             return earlier
         self._throttle(request)

@@ -16,6 +16,12 @@ log = logs.get_logger(__name__)
 
 HEADER = "HTTP_IDEMPOTENCY_KEY"
 MISSING = "Send the header Idempotency-Key, with a new key for each new request."
+#: The minimum length of an idempotency key from a client without a user. All such clients share one
+#: set of keys, so a key must be too long to guess or to hit by chance.
+SHORTEST_ANONYMOUS_KEY = 32
+#: The minimum length of an anonymous client's idempotency key if the view has ``scope=``. Fewer
+#: clients share the keys then, so the length of a nanoid is enough.
+SHORTEST_SCOPED_KEY = 21
 
 # Characters that an unquoted key must not contain. Two header lines arrive joined by a comma, and
 # must not be taken for one key.
@@ -63,6 +69,16 @@ def checked(key: object) -> str | None:
     """
     check_key(str(key) if type(key) is int else key)
     return None if key is None else str(key)
+
+
+def require_unguessable(key: str, *, has_scope: bool = False) -> None:
+    """Raise :class:`ApiProblem` if the key is too short for clients that share their keys."""
+    if len(key) < (shortest := SHORTEST_SCOPED_KEY if has_scope else SHORTEST_ANONYMOUS_KEY):
+        with refusing_invalid():
+            raise InvalidKey(
+                f"Without a login, send a random key of at least {shortest} "
+                "characters, such as a UUID."
+            )
 
 
 @contextmanager

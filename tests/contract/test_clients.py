@@ -8,6 +8,7 @@ from django.core.exceptions import ImproperlyConfigured
 from rest_framework.permissions import AllowAny, BasePermission
 
 from operations import Refused, operation
+from operations.http import idempotency_key
 from operations.models import ApiToken, IdempotencyRecord, Operation
 from tests.contract import feature
 from tests.contract.jobs import Operations
@@ -234,12 +235,27 @@ def test_a_public_view_compares_credentials(site, restock):
     assert (sent, Operation.objects.count()) == ([202, 409, 202], 1)
 
 
+def test_a_client_without_credentials_needs_a_key_that_nobody_can_guess(site, restock, monkeypatch):
+    site.serve(restock, permission_classes=[AllowAny])
+    site.user = None
+    short = site.post(key="k" * 31)
+    assert (short.status_code, Operation.objects.count()) == (400, 0)
+    assert short.json()["type"].endswith("idempotency_key_invalid")
+    assert len({site.post(key="k" * 32).json()["id"] for _ in range(2)}) == 1
+
+    with monkeypatch.context() as earlier_release:
+        earlier_release.setattr(idempotency_key, "SHORTEST_ANONYMOUS_KEY", 1)
+        stored = site.post(key="1").json()["id"]
+    assert site.post(key="1").json()["id"] == stored
+
+
 def test_a_key_from_before_the_view_needed_a_scope_is_still_known(site, restock):
     site.user = None
     site.serve(restock, permission_classes=[AllowAny])
-    old = site.post(key="old").json()["id"]
+    keys = "o" * 32, "n" * 32
+    old = site.post(key=keys[0]).json()["id"]
     forget_clients()
-    new = site.post(key="new").json()["id"]
+    new = site.post(key=keys[1]).json()["id"]
     site.serve(restock, **PARTNERS, get_scope=lambda _: "acme")
-    ids = [site.post(key=key, HTTP_X_API_KEY="a").json()["id"] for key in ("old", "new")]
+    ids = [site.post(key=key, HTTP_X_API_KEY="a").json()["id"] for key in keys]
     assert (ids[0], ids[1] == new) == (old, False)

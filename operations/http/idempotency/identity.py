@@ -7,19 +7,11 @@ from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
-from operations.errors import InvalidKey
 from operations.http import clients, idempotency_key
 from operations.http.clients import Client
 from operations.http.idempotency.caller_columns import CallerColumns, columns_of
 from operations.http.idempotency.options import Options
 from operations.models import StoredResponse
-
-#: The minimum length of an idempotency key from a client without a user. All such clients share one
-#: set of keys, so a key must be too long to guess or to hit by chance.
-SHORTEST_ANONYMOUS_KEY = 32
-#: The minimum length of an anonymous client's idempotency key if the view has ``scope=``. Fewer
-#: clients share the keys then, so the length of a nanoid is enough.
-SHORTEST_SCOPED_KEY = 21
 
 
 class Identity(NamedTuple):
@@ -62,13 +54,8 @@ def identify(request: Any, user: Any, options: Options, key: str, place: list[st
     :raises ApiProblem: the key is too short, or the scope is missing or not valid
     """
     user_type, pk = clients.type_and_pk(user)
-    shortest = SHORTEST_SCOPED_KEY if options.scope else SHORTEST_ANONYMOUS_KEY
-    if not (pk or options.key) and len(key) < shortest:
-        with idempotency_key.refusing_invalid():
-            raise InvalidKey(
-                f"Without a login, send a random key of at least {shortest} "
-                "characters, such as a UUID."
-            )
+    if not (pk or options.key):
+        idempotency_key.require_unguessable(key, has_scope=bool(options.scope))
     with idempotency_key.refusing_missing_scope():
         named = options.scope(request) if options.scope else None
     scope = clients.scope_of(named)

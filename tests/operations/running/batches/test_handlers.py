@@ -192,7 +192,7 @@ def test_an_endpoint_takes_one_item(cache_server, locks):
         seen.append([each.page for each in views])
 
     def post(kind, body, **url):
-        key = {"Idempotency-Key": str(Operation.objects.count())}
+        key = {"Idempotency-Key": f"{Operation.objects.count():032}"}
         request = APIRequestFactory().post("/", body, format="json", headers=key)
         return SubmitView.as_view(kind=kind.kind.name, permission_classes=[])(
             request, **url
