@@ -17,6 +17,7 @@ from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Now
 from uuid_utils.compat import uuid7
 
+from operations.definitions import registry
 from operations.definitions.compensation import COMPENSATION_SUFFIX
 from operations.errors import NotAccepting
 from operations.formats.choices import (
@@ -49,13 +50,20 @@ from operations.operators.dead_letters.skip_reasons import (
 from operations.operators.search import bounded
 from operations.store.controls.audit import Author
 from operations.store.controls.operation_conditions import STATES, UNFINISHED
+from sekali import lazy
 from sekali.conf import conf
 
 log = logs.get_logger(__name__)
 
+_superseded = lazy.function("operations.operators.dead_letters.newer_calls:superseded")
+
 #: The time limit for the query of ``Cancel.has_due_calls()``, in milliseconds.
 _DUE_CHECK_TIME = 2_000
 _ENDED = (State.DONE, State.FAILED, State.CANCELLED)
+#: Once a call has started, only Celery's own ``expires`` still applies.
+_WOULD_HAVE_EXPIRED = Q(
+    Q(epoch=None) | Q(payload__celery__has_key="expires"), expires_at__lte=Now()
+)
 #: The states that a filter of calls may have, by action.
 ALLOWED_STATES = {
     BulkAction.CANCEL.value: [name for name in STATES if name not in (*_ENDED, State.DEAD)],
@@ -241,12 +249,20 @@ class RunAgain(_OnCalls):
     def why_not(self, items: Sequence[Item]) -> dict[Any, str]:
         has_succeeded = self.selection.calls.state == State.DONE
         obstacle = cache(partial(run_again.obstacle_of_kind, has_succeeded=has_succeeded))
-        return {item.id: obstacle(item.kind) for item in items if item.kind}
+        reasons = {item.id: obstacle(item.kind) for item in items if item.kind}
+        if self.selection.calls.cancelled_by:
+            expired = call_filter.with_ids(list(reasons)).filter(_WOULD_HAVE_EXPIRED)
+            for id in expired.values_list("pk", flat=True):
+                reasons[id] = reasons[id] or "It would have expired by now."
+        return reasons
 
     def started_kinds(self, items: Sequence[Item]) -> list[str]:
         return [item.kind for item in items]
 
     def apply(self, items: Sequence[Item], author: Author, reason: str) -> str:
+        if self.selection.calls.cancelled_by:
+            _skip_superseded(items)
+            items = [item for item in items if item.is_waiting]
         ids, refusal = [item.id for item in items], ""
         outcomes = run_again.run_all_again(ids, author, reason, successes=True)
         for item, outcome in zip(items, outcomes, strict=True):
@@ -261,6 +277,22 @@ class RunAgain(_OnCalls):
                 log.error("not_run_again", exc_info=outcome, extra=about)
                 item.skip(unexpected(outcome))
         return refusal
+
+
+def _skip_superseded(items: Sequence[Item]) -> None:
+    """Skip debounced calls whose arguments would replace those of a newer call that has run.
+
+    The preview leaves this search out, because it would repeat it for each hundred calls. A call
+    that "Run again" has made doesn't count as newer, since it has the arguments of an old call.
+    """
+    calls = call_filter.with_ids([item.id for item in items])
+    is_new = ~Q(run_again.has_entry(run_again.REPEAT))
+    for name in {item.kind for item in items}:
+        if (kind := registry.find(name)) and kind.debounce:
+            superseded = _superseded(calls, kind, is_new)
+            for item in items:
+                if item.id in superseded:
+                    item.skip("A newer call with the same debounced value has run.")
 
 
 class _OnLetters(Action):

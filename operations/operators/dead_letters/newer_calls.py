@@ -1,15 +1,16 @@
 """Warns that a replay may overwrite the work of a newer call on its resource or debounced value.
 
 For example, replaying "set 5 seats" undoes a later "set 50 seats". Only the operator knows whether
-two calls conflict, so such a dead letter is not skipped.
+two calls conflict, so such a dead letter is not skipped. The undo of a cancel asks the same.
 """
 
 from collections.abc import Iterator
 from typing import Any
 
 from django.core.exceptions import EmptyResultSet
-from django.db.models import Min, QuerySet
+from django.db.models import Min, Q, QuerySet
 from django.db.models.fields.json import KeyTransform
+from django.template.defaultfilters import pluralize
 
 from operations.definitions import Kind, registry
 from operations.definitions.kind import names_in
@@ -57,13 +58,34 @@ def warnings(letters: QuerySet[DeadLetter]) -> list[str]:
     """
     letters, found = letters.filter(state=LetterState.OPEN).order_by(), []
     with bounded.suppress_timeout(), bounded.within(SEARCH_TIME):
-        if rows := _on_resources(letters):
+        dead = letters.filter(operation__resource__gt="")
+        if rows := _on_resources(dead.values_list("pk", "operation__resource", "operation__seq")):
             found.append(_warning("on its resource", rows, total=rows[0][-1]))
         debounced = (kind for kind in registry.kinds() if kind.debounce)
-        if rows := [row for kind in debounced for row in _with_same_value(letters, kind)]:
+        if rows := [row for kind in debounced for row in _after_letters(letters, kind)]:
             found.append(_warning("with its debounced value", sorted(rows), total=len(rows)))
         return found
     return [*found, _NOT_CHECKED]
+
+
+def before_undo(calls: QuerySet[Operation]) -> list[str]:
+    """Return a warning if newer calls have worked on the resources of these cancelled calls."""
+    with bounded.suppress_timeout(), bounded.within(SEARCH_TIME):
+        rows = _on_resources(calls.filter(resource__gt="").values_list("pk", "resource", "seq"))
+        if not rows:
+            return []
+        count, examples = rows[0][-1], ", ".join(f"{new} after {old}" for old, _, new, _ in rows)
+        text = f"{count:,} call{pluralize(count)} may overwrite the work of a newer call"
+        return [Certain(f"{text} on the same resource, such as {examples}.")]
+    return ["The search for newer calls took too long, so these calls may overwrite newer work."]
+
+
+def superseded(calls: QuerySet[Operation], kind: Kind, among: Q) -> set[Any]:
+    """Return the ids of a debounced task's calls whose value a newer call has run with.
+
+    :param among: the condition for a call to count as a newer one
+    """
+    return {id for id, *_ in _with_same_value(calls.filter(kind=kind.name), kind, "pk", among)}
 
 
 def _warning(which: str, rows: list[Any], total: int) -> str:
@@ -76,9 +98,8 @@ def _warning(which: str, rows: list[Any], total: int) -> str:
     return Certain(f"A replay may overwrite the work of newer calls {which}: {', '.join(named)}.")
 
 
-def _on_resources(letters: QuerySet[DeadLetter]) -> list[Any]:
-    dead = letters.filter(operation__resource__gt="")
-    columns = dead.values_list("pk", "operation__resource", "operation__seq")
+def _on_resources(columns: QuerySet[Any, Any]) -> list[Any]:
+    """Run ``_NEWER`` for rows of an id, a resource and a ``seq``."""
     try:
         sql, parameters = columns.query.sql_with_params()
     except EmptyResultSet:
@@ -88,10 +109,16 @@ def _on_resources(letters: QuerySet[DeadLetter]) -> list[Any]:
         return list(cursor.fetchall())
 
 
-def _with_same_value(letters: QuerySet[DeadLetter], kind: Kind) -> Iterator[Any]:
-    """Yield each dead letter of a debounced task with the newest done or running call after it."""
+def _after_letters(letters: QuerySet[DeadLetter], kind: Kind) -> Iterator[Any]:
     calls = Operation.objects.filter(letters__in=letters.filter(kind=kind.name))
-    if not (dead := list(_hashed(calls, kind, "letters"))):
+    return _with_same_value(calls, kind, "letters", Q())
+
+
+def _with_same_value(
+    calls: QuerySet[Operation], kind: Kind, column: str, among: Q
+) -> Iterator[Any]:
+    """Yield each debounced call's ``column`` with the newest done or running call after it."""
+    if not (dead := list(_hashed(calls, kind, column))):
         return
     done = Attempt.objects.filter(
         kind=kind.name,
@@ -100,7 +127,12 @@ def _with_same_value(letters: QuerySet[DeadLetter], kind: Kind) -> Iterator[Any]
         details__debounced__in=list({value for value, _, _ in dead}),
     ).values_list("details__debounced", "operation__seq", "operation")
     running = Operation.objects.filter(kind=kind.name, state=State.RUNNING, due_at__isnull=False)
-    newest = {value: (seq, id) for value, seq, id in sorted([*done, *_hashed(running, kind, "pk")])}
+    later = sorted([*done, *_hashed(running, kind, "pk")])
+    if among:
+        rows = Operation.objects.filter(among, pk__in=[id for _, _, id in later])
+        counted = set(rows.values_list("pk", flat=True))
+        later = [row for row in later if row[2] in counted]
+    newest = {value: (seq, id) for value, seq, id in later}
     for value, own_seq, letter in dead:
         seq, id = newest.get(value, (0, None))
         if seq > own_seq:

@@ -19,7 +19,15 @@ from operations.store.ending.ending_types import Done
 from operations.store.waiting import outbox
 from tests.lab.accepting import operator
 from tests.operations.admin.call_pages import ADMIN
-from tests.operations.celery.tasks.bulk_runs import FAST, cancel_all, command, export, ran, task
+from tests.operations.celery.tasks.bulk_runs import (
+    FAST,
+    cancel_all,
+    command,
+    export,
+    finish,
+    ran,
+    task,
+)
 from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import read
 from tests.operations.running.attempts.running import elsewhere
@@ -116,15 +124,52 @@ def test_scheduled_calls_do_not_inflate_the_time_left(export, admin_client):
         assert (", about " in page) == (not scheduled)
 
 
-def test_an_undo_runs_an_expired_call_and_its_preview_says_so(export, ran, admin_client):
-    export.apply_async([1], expires=300)
-    cancel = cancel_all()
+@pytest.mark.parametrize("is_task", [True, False], ids=["task", "operation"])
+def test_an_undo_skips_a_call_that_would_have_expired(task, ran, admin_client, is_task):
+    def send_code(number: int) -> None:
+        ran.append(number)
+
+    for_task, for_operation = task("code", {"expires": 300}), operation("depot.code", expires=300)
+    call = for_task(send_code).delay if is_task else for_operation(send_code).enqueue
+    call(1)
     Operation.objects.update(expires_at=Now() - timedelta(seconds=1))
+    call(2)
+    which = [] if is_task else ["--operations"]
+    cancel = cancel_all(*which)
     page = read(admin_client, f"{ADMIN}/operation/bulk/?action=run_again&cancelled_by={cancel}")
-    assert "even if its <code>expires</code> has passed" in page
-    advance(run_again(f"--cancelled-by={cancel}"))
-    testing.drain()
-    assert ran == [1]
+    run_again(f"--cancelled-by={cancel}")
+    assert (finish().skipped, ran) == (1, [2])
+    assert "It would have expired by now." in page
+
+    run_again("*", *which)
+    finish()
+    assert ran == [2, 1]
+
+
+@pytest.mark.parametrize("expires", [None, 300])
+def test_only_celerys_expires_keeps_an_undo_from_a_call_that_had_started(
+    task, admin_client, expires
+):
+    task("code", {"expires": 300})(lambda: None).apply_async(expires=expires)
+    Operation.objects.update(epoch=1, expires_at=Now() - timedelta(seconds=1))
+    page = f"{ADMIN}/operation/bulk/?action=run_again&cancelled_by={cancel_all()}"
+    assert ("It would have expired by now." in read(admin_client, page)) == bool(expires)
+
+
+@pytest.mark.parametrize("is_task", [True, False], ids=["task", "operation"])
+def test_an_undo_warns_of_a_newer_call_on_the_resource(task, is_task):
+    def book(account: int) -> None: ...
+
+    options = {"resource": "account:{account}", "order": "fifo"}
+    for_task, for_operation = task("book", options), operation("depot.book", **options)
+    call = for_task(book).delay if is_task else for_operation(book).enqueue
+    call(1)
+    cancel = cancel_all(*[] if is_task else ["--operations"])
+    for account in 2, 1:
+        call(account)
+        testing.drain()
+        preview = command("calls", "bulk-run-again", f"--cancelled-by={cancel}")
+        assert ("1 call may overwrite the work of a newer call" in preview) == (account == 1)
 
 
 @pytest.fixture(params=["task", "operation"])
@@ -159,6 +204,23 @@ def test_an_undo_keeps_the_newest_debounced_arguments(prices):
     assert predecessor(Operation.objects.get(state="pending")) == str(prices.ids[-1])
     testing.drain(skip_waits=True)
     assert prices.sent == [30]
+
+
+@pytest.mark.parametrize(("product", "sent"), [(7, [40]), (8, [40, 30])])
+def test_an_undo_skips_debounced_calls_after_a_newer_one_has_run(prices, product, sent):
+    prices.call(product, 40)
+    testing.drain(skip_waits=True)
+    advance(run_again(f"--cancelled-by={prices.cancel}"), 3)
+    testing.drain(skip_waits=True)
+    assert prices.sent == sent
+
+
+def test_the_copy_of_an_older_call_does_not_count_as_a_newer_call(prices):
+    repeat(prices.ids[0])
+    testing.drain(skip_waits=True)
+    advance(run_again(f"--cancelled-by={prices.cancel}"), 3)
+    testing.drain(skip_waits=True)
+    assert prices.sent == [10, 30]
 
 
 @pytest.mark.in_ci("task-*")
