@@ -9,6 +9,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
 from django.urls import reverse
 
+from operations.admin import lock_waits
 from operations.admin.confirmation import as_listed
 from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
@@ -52,7 +53,10 @@ def signal_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         name, value, reason = (form.cleaned_data[each] for each in ("name", "value", "reason"))
         name = awaited if name == field else name
         try:
-            interventions.send_signal(operation, name, value, author, reason)
+            with lock_waits.limited([id]):
+                interventions.send_signal(operation, name, value, author, reason)
+        except lock_waits.GaveUp as error:
+            form.add_error("value", f"{error} Nothing was changed.")
         except interventions.NotPossible as error:
             messages.error(request, f"Nothing was sent. {hidden_text.message(str(error))}")
             return redirect(back)

@@ -7,6 +7,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
 
+from operations.admin import lock_waits
 from operations.admin.confirmation import as_listed, author_of
 from operations.admin.pages import address, show
 from operations.admin.reason_field import ReasonForm
@@ -32,7 +33,11 @@ def terminate_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
 
     if form.is_valid():
         try:
-            terminating.terminate(operation, author_of(request), form.cleaned_data["reason"], tell)
+            with lock_waits.limited([id]):
+                reason = form.cleaned_data["reason"]
+                terminating.terminate(operation, author_of(request), reason, tell)
+        except lock_waits.GaveUp as error:
+            messages.error(request, f"{error} Nothing was changed.")
         except NotPossible as error:
             messages.error(request, str(error))
         return redirect(address(operation))

@@ -8,18 +8,20 @@ from celery import beat
 from django.db import OperationalError
 from django.db.models.functions import Now
 
+from operations import operation, testing
 from operations.celery.beat import entries
 from operations.celery.beat.process import Diary
 from operations.management.nouns.one_call import Command
-from operations.models import Node, Operation
+from operations.models import AuditEntry, Node, Operation
 from operations.operators.diagnostics.doctor import blocked, servers
 from operations.operators.diagnostics.doctor.examination import examine, failure
 from operations.operators.diagnostics.figures import blockers
+from operations.operators.tasks import terminating
 from operations.running.dispatch.presence import Presence
 from tests.lab.accepting import accept
 from tests.lab.commands import command
-from tests.lab.waiting import wait_until
-from tests.operations.admin.call_pages import confirmation
+from tests.lab.waiting import PATIENCE, wait_until
+from tests.operations.admin.call_pages import LIST, confirmation
 from tests.operations.admin.conftest import chief
 from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
@@ -80,6 +82,39 @@ def test_the_admins_cancel_gives_up_with_the_cause(call, other, chief, settings)
 
     other.rollback()
     assert "Applied to 1 call." in cancel()
+
+
+@pytest.mark.parametrize(
+    ("action", "done"), [("signal", "was sent"), ("terminate", "has terminated it")]
+)
+def test_the_admins_pages_for_one_call_give_up_with_the_cause(
+    other, chief, settings, own_kinds, monkeypatch, action, done
+):
+    @operation("shop.approve", atomic=False)
+    def approve(claim) -> None:
+        claim.wait_for("manager")
+
+    id = approve.enqueue().id
+    testing.drain()
+    if action == "terminate":
+        Operation.objects.update(state="running", claimed_by="sekali@a/1#2", waiting=None)
+        monkeypatch.setattr(terminating, "obstacle", lambda _: "")
+        monkeypatch.setattr(terminating, "_revoke", lambda _app, _name, order: {"ok": order})
+
+    def post():
+        form = {"name": "manager", "value": "true", "reason": "r"}
+        return chief.post(f"{LIST}{id}/{action}/", form, follow=True).text
+
+    settings.SEKALI_DATABASE_LOCK_TIMEOUT = 0.1
+    other.execute(f"SET idle_in_transaction_session_timeout = '{PATIENCE}s'")
+    other.execute(TOUCH, [id])
+    page = post()
+    assert f"held by the transaction of session {other.info.backend_pid} " in page
+    assert ("Nothing was changed." in page, done in page) == (True, False)
+    assert not AuditEntry.objects.exists()
+
+    other.rollback()
+    assert done in post()
 
 
 @pytest.mark.parametrize(
