@@ -42,7 +42,9 @@ def check_lease_server(
     if not (lazy.is_instance(backend, _VALKEY) and conf.LOCKS_URL):
         return []
     if not conf.LOCKS_TIMEOUT > 0:
-        return [checks.Error("SEKALI_LOCKS_TIMEOUT must be above 0 seconds.", id="locks.E003")]
+        text = "SEKALI_LOCKS_TIMEOUT must be above 0 seconds."
+        hint = "It limits the wait for the lease server's response. Delete it to wait 0.5 seconds."
+        return [checks.Error(text, hint=hint, id="locks.E003")]
     return [*_check_that_cache_is_separate(), *_check_server()]
 
 

@@ -85,7 +85,8 @@ def check_order_of_timeouts(**_: Any) -> list[CheckMessage]:
             ("4 x SEKALI_LOCKS_TIMEOUT", 4 * conf.LOCKS_TIMEOUT),
             ("SEKALI_LEASE_TTL", conf.SEKALI_LEASE_TTL),
             "A call to the lease server must end within a quarter of the lease's TTL, or the "
-            "lease is renewed too late.",
+            "lease is renewed too late. Raise SEKALI_LEASE_TTL, or lower SEKALI_LOCKS_TIMEOUT, "
+            "the seconds to wait for the lease server's response (0.5 by default).",
         ),
     ]
     if conf.SEKALI_LEASE_TTL < conf.SEKALI_CLAIM_TTL:
