@@ -20,11 +20,11 @@ from operations.admin.audit_text import sentence
 from operations.management.commands import doctor
 from operations.models import AuditEntry, Requests
 from operations.observability import metrics
-from operations.operators.diagnostics.doctor import examination, examine
+from operations.operators.diagnostics.doctor import examination, examine, work
 from operations.operators.diagnostics.exporter.fleet_metrics import late_work
 from operations.operators.erasure import personal_data
 from operations.store.housekeeping import prune
-from tests.docs.runbook import PAGES, code_in, verify_blocks
+from tests.docs.runbook import PAGES, verify_blocks
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.http.idempotency.site import closing, code_of, create, elsewhere
 from tests.operations.operators.dead_letters.pages import read
@@ -127,7 +127,7 @@ def test_the_runbook_frees_one_key_and_checks_another_and_only_then_verifies(sit
     assert (freed.reason, freed.before["status"]) == ("The bank has no such payment", 502)
 
 
-def test_the_runbook_finds_the_session_of_a_request_in_its_transaction(site):
+def test_doctor_names_the_session_of_a_request_in_its_transaction(site, monkeypatch):
     sessions, may_end = [], Event()
 
     def hang(request):
@@ -136,11 +136,10 @@ def test_the_runbook_finds_the_session_of_a_request_in_its_transaction(site):
         return create(request)
 
     def found():
-        (query,) = code_in(PAGES["requests.md"], "sql")
-        with connection.cursor() as cursor:
-            cursor.execute(query)
-            return [row[0] for row in cursor.fetchall()]
+        problems = " ".join(each.problem for each in work.check_old_transactions())
+        return [int(pid) for pid in re.findall(r"transaction of session (\d+)", problems)]
 
+    monkeypatch.setattr(work, "OLD_TRANSACTION", 0)
     site.serve(hang)
     with ThreadPoolExecutor(1) as pool:
         response = pool.submit(closing, site.send)
