@@ -193,7 +193,7 @@ def test_a_call_from_before_its_resource_was_added_takes_the_lease(jobs, held_ke
     assert own in finish(jobs, row).result
 
 
-def publishing(jobs, written, by="decorator", *, has_steps=False):
+def publishing(jobs, written, by="decorator", *, has_steps=False, **more):
     """Declare a debounced job whose first attempt fails, and whose version 0 is broken."""
     errors = [ArithmeticError()]
 
@@ -208,7 +208,7 @@ def publishing(jobs, written, by="decorator", *, has_steps=False):
     options = both(autoretry_for=(ArithmeticError,))
     if has_steps:
         options = STEPS | options | {"for_task": options["for_task"] | STEPS["for_task"]}
-    declare = partial(jobs.declare, unique="page", debounce=600, **options)
+    declare = partial(jobs.declare, unique="page", debounce=600, **options, **more)
     if by == "resource":
         return declare(resource="a")(publish)
     return declare()(leased("a", ttl=600)(publish))
@@ -243,6 +243,21 @@ def test_a_debounced_retry_with_outdated_steps_is_cancelled(jobs, newer, state):
     first = attempt_now(jobs, jobs.call(job, 1))
     assert attempt_now(jobs, jobs.call(job, newer)).result == newer
     assert (attempt_now(jobs, first).state, set(written)) == (state, {newer})
+
+
+@feature(HELD)
+@pytest.mark.parametrize("jobs", ["operation"], indirect=True)
+@pytest.mark.parametrize("by", ["decorator", "resource"])
+def test_a_debounced_retry_with_steps_and_a_compensation_goes_first(jobs, by):
+    undone = []
+    job = publishing(
+        jobs, written := [], by, has_steps=True, compensate=lambda *_: undone.append(written[:])
+    )
+    first = attempt_now(jobs, jobs.call(job, 1))
+    newer = attempt_now(jobs, jobs.call(job, 2))
+    assert (newer.state, fresh(first).cancel_requested, written) == ("pending", False, [])
+    states = [finish(jobs, row).state for row in (first, newer)]
+    assert (states, written, undone) == (["done", "done"], [1, 2], [])
 
 
 @pytest.mark.in_ci("*-own")
