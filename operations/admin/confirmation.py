@@ -1,10 +1,13 @@
 """The confirmation page of an action on selected rows, which asks for a reason."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from typing import Any
+from uuid import UUID
 
 from django import forms
 from django.contrib import admin
+from django.db import transaction
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.utils import timezone
@@ -17,10 +20,13 @@ from operations.admin.reason_field import ReasonField
 from operations.models import Operation
 from operations.operators import listed_calls
 from operations.operators.bulk_actions.filter_fields import Instant
+from operations.operators.diagnostics.figures import blockers
 from operations.operators.tasks.describing import arguments_line
 from operations.store.controls import kind_names
 from operations.store.controls.audit import Author
 from operations.store.controls.interrupted_calls import marks_of
+from sekali.conf import conf
+from sekali.database import sql_cursor
 
 #: The most rows that the form posts by id. Django accepts 1,000 fields by default.
 LISTED = 500
@@ -35,6 +41,26 @@ class ConfirmationForm(forms.Form):
 
 def author_of(request: HttpRequest) -> Author:
     return Author(request.user.get_username(), request.user.pk)
+
+
+class GaveUp(Exception):
+    """A wait for a lock has timed out. The message tells the operator who holds the lock."""
+
+
+@contextmanager
+def limited_lock_waits(calls: Collection[UUID]) -> Iterator[None]:
+    """Change these calls in a transaction that waits only a limited time for a lock.
+
+    :raises GaveUp: the transaction has been rolled back
+    """
+    try:
+        with transaction.atomic(), sql_cursor() as cursor:
+            cursor.execute(f"SET LOCAL lock_timeout = {round(conf.DATABASE_LOCK_TIMEOUT * 1000)}")
+            yield
+    except Exception as error:
+        if not blockers.is_timeout(error):
+            raise
+        raise GaveUp(blockers.after_timeout(calls)) from error
 
 
 def as_listed(row: object) -> str:

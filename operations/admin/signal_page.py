@@ -9,8 +9,7 @@ from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
 from django.urls import reverse
 
-from operations.admin import lock_waits
-from operations.admin.confirmation import as_listed
+from operations.admin.confirmation import GaveUp, as_listed, limited_lock_waits
 from operations.admin.pages import show
 from operations.admin.payload_field import PayloadField
 from operations.admin.reason_field import ReasonField
@@ -53,9 +52,9 @@ def signal_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
         name, value, reason = (form.cleaned_data[each] for each in ("name", "value", "reason"))
         name = awaited if name == field else name
         try:
-            with lock_waits.limited([id]):
+            with limited_lock_waits([id]):
                 interventions.send_signal(operation, name, value, author, reason)
-        except lock_waits.GaveUp as error:
+        except GaveUp as error:
             form.add_error("value", f"{error} Nothing was changed.")
         except interventions.NotPossible as error:
             messages.error(request, f"Nothing was sent. {hidden_text.message(str(error))}")

@@ -7,8 +7,7 @@ from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse
 from django.shortcuts import get_object_or_404, redirect
 
-from operations.admin import lock_waits
-from operations.admin.confirmation import as_listed, author_of
+from operations.admin.confirmation import GaveUp, as_listed, author_of, limited_lock_waits
 from operations.admin.pages import address, show
 from operations.admin.reason_field import ReasonForm
 from operations.models import Operation
@@ -33,10 +32,10 @@ def terminate_page(request: HttpRequest, id: uuid.UUID) -> HttpResponse:
 
     if form.is_valid():
         try:
-            with lock_waits.limited([id]):
+            with limited_lock_waits([id]):
                 reason = form.cleaned_data["reason"]
                 terminating.terminate(operation, author_of(request), reason, tell)
-        except lock_waits.GaveUp as error:
+        except GaveUp as error:
             messages.error(request, f"{error} Nothing was changed.")
         except NotPossible as error:
             messages.error(request, str(error))
