@@ -37,8 +37,8 @@ def entered_scope() -> Any:
     The results of several ``scope()`` methods are joined with slashes, as in ``acme/eu``.
     """
     parts = [as_scope(each.scope() or "") for each in _scoping()]
-    if len(parts) == 1:
-        return parts[0]
+    if len(parts) < 2:
+        return parts[0] if parts else ""
     return "/".join(quote(part, safe="") for part in parts).rstrip("/")
 
 

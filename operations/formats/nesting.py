@@ -9,17 +9,23 @@ from typing import Any
 #: The most levels of lists and dictionaries in one argument.
 LIMIT = 200
 TOO_DEEP = f"An argument is nested more than {LIMIT} levels deep."
+_NESTED = list, tuple, dict
 
 
 def is_too_deep(values: Iterable[Any], limit: int = LIMIT) -> bool:
     """Return whether one of the values is nested more than ``limit`` levels deep."""
     seen: set[int] = set()  # pickled data may contain itself
     for _ in range(limit + 1):
-        level = {id(each): each for each in values if isinstance(each, (list, tuple, dict))}
-        if not (new := [each for key, each in level.items() if key not in seen]):
+        inner: list[Any] = []
+        is_level = False
+        for each in values:
+            if isinstance(each, _NESTED) and id(each) not in seen:
+                seen.add(id(each))
+                inner += each.values() if isinstance(each, dict) else each
+                is_level = True
+        if not is_level:
             return False
-        seen.update(level)
-        values = [item for one in new for item in (one.values() if isinstance(one, dict) else one)]
+        values = inner
     return True
 
 

@@ -23,7 +23,7 @@ def is_active() -> bool:
 
 def traceparent() -> str:
     headers: dict[str, str] = {}
-    if trace.get_current_span() is not _UNSAMPLED:
+    if trace.get_current_span() not in (trace.INVALID_SPAN, _UNSAMPLED):
         _propagator.inject(headers)
     return headers.get("traceparent", "")
 

@@ -226,8 +226,9 @@ def once(question: Callable[..., T], *about: Any) -> T:
 
     This is for functions that read Celery's configuration, which is slow.
     """
-    group, key = _current.get(), (question, *about)
-    answers: dict[Any, T] = group.answers if group and group.transaction else {}
-    if key not in answers:
+    if not ((group := _current.get()) and group.transaction):
+        return question(*about)
+    answers: dict[Any, T] = group.answers
+    if (key := (question, *about)) not in answers:
         answers[key] = question(*about)
     return answers[key]

@@ -62,23 +62,25 @@ def insert(
 
 
 def _insert_missing(calls: Sequence[OutgoingCall], can_send: bool, must_check: bool) -> None:
-    if not (calls := [call for call in calls if not _was_stored(call)]):
+    if not (calls := [call for call in calls if not (call.may_be_stored and _was_stored(call))]):
         return
-    paused = {app: publishing.paused_queues(app) for app in {call.task.app for call in calls}}
-    reachable = {app for app in paused if can_send and not publishing.breaker_of(app).is_open}
     publish_by = time.monotonic() + conf.SEKALI_LOST_MESSAGE_AGE
-    first_tries = [call for call in calls if not call.may_be_stored]
+    app, first_tries, are_plain = None, [], True
     for call in calls:
-        app, queue = call.task.app, call.submission.queue
+        if app is not call.task.app:
+            app = call.task.app
+            paused = publishing.paused_queues(app)
+            is_reachable = can_send and not publishing.breaker_of(app).is_open
+        if not call.may_be_stored:
+            first_tries.append(call)
+        queue, are_plain = call.submission.queue, are_plain and call.submission.is_plain
         has_route = bool(queue or call.message.options.get("exchange"))
-        call.submission.send = has_route and app in reachable and queue not in paused[app]
+        call.submission.send = has_route and is_reachable and queue not in paused
         call.publish_by, call.may_be_stored = publish_by, True
         # Reset what an earlier try has noted on the call, since that try may have rolled back.
         call.is_new, call.ticket = False, None
     try:
-        if not (
-            all(call.submission.is_plain for call in calls) and _insert_plain(calls, must_check)
-        ):
+        if not (are_plain and _insert_plain(calls, must_check)):
             with transaction.atomic() if len(calls) > 1 else nullcontext():
                 for call in calls:
                     _submit(call)
@@ -103,7 +105,7 @@ def _was_stored(call: OutgoingCall) -> bool:
 
     That try may have committed, with only its response lost.
     """
-    if row := call.may_be_stored and acceptance.find_new(call.id):
+    if row := acceptance.find_new(call.id):
         call.note_stored(row["created_at"], is_due=call.submission.send and row["sent"])
     return bool(row)
 

@@ -56,9 +56,10 @@ def are_queries_forbidden() -> bool:
     """Return whether a test is running that may not use the database."""
     # Django's test cases and pytest-django replace these methods of the connection.
     database = connections[DEFAULT_DB_ALIAS]
-    methods = database.ensure_connection, database.cursor
-    places = {getattr(method, "__module__", "").partition(".")[0] for method in methods}
-    return "pytest_django" in places or type(database.cursor).__name__ == "_DatabaseFailure"
+    for method in database.ensure_connection, database.cursor:
+        if getattr(method, "__module__", "").partition(".")[0] == "pytest_django":
+            return True
+    return type(database.cursor).__name__ == "_DatabaseFailure"
 
 
 def why_no_database() -> str:

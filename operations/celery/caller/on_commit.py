@@ -99,10 +99,12 @@ def _store_early(db: Any, calls: list["_CallOnCommit"]) -> None:
 
 def prepare_commit(db: Any) -> None:
     """Store the transaction's remaining calls, and get all of them ready to be published."""
+    has_calls = False
     for hook, is_behind in _hooks_in_order(db):
         if isinstance(hook, _CallOnCommit):
-            hook.may_change = is_behind
-    store_calls_on_commit(db)
+            hook.may_change, has_calls = is_behind, True
+    if has_calls:
+        store_calls_on_commit(db)
     _allow_time(db)
     if len(hooks := commit_hooks(db)) > 1:
         uncommitted.link_neighbours(hook for _, hook, _ in hooks)
@@ -202,7 +204,8 @@ def _allow_time(db: Any) -> None:
             # end, as plain Celery would have done.
             first.append(hook.calls)
     after_commit.allow_time(first)
-    after_commit.allow_time(behind, is_behind_hook=True)
+    if behind:
+        after_commit.allow_time(behind, is_behind_hook=True)
 
 
 class _CallOnCommit(PublishingHook):

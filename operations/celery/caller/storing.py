@@ -46,15 +46,16 @@ def on_connection(
     is_separate: bool = False,
 ) -> None:
     """Do the work of :func:`store` on the thread's default connection."""
-    if database.is_doomed():
+    callers = connections[DEFAULT_DB_ALIAS]
+    if database.is_doomed(callers):
         # The transaction can only roll back, so drop and log the calls. Raising an error here would
         # hide the error that has broken the transaction.
         doomed = [(call.task.name, call.task_id) for call in calls]
-        rollbacks.note_doomed(connections[DEFAULT_DB_ALIAS], doomed)
+        rollbacks.note_doomed(callers, doomed)
         return
     # Compress a long loop's earlier calls first, so that this doesn't count against the INSERT's
     # deadline.
-    uncommitted.pack_if_many(calls)
+    uncommitted.pack_if_many(callers, calls)
     block: inserting.Block = non_transactional.without_waiting if is_separate else nullcontext
     is_committed = False
 
@@ -81,15 +82,17 @@ def on_connection(
     if outages.lacks_context():
         send_unstored(DatabaseUnavailable("It did not respond a moment ago."))
         return
+    can_check = callers.in_atomic_block and inserting.can_check(calls)
     committed = database.write(
         calls[0].task.app,
         insert,
         in_outage=send_unstored,
         is_checked=all(call.kept.on_commit for call in calls),
         is_insert=True,
-        with_check=partial(insert, must_check=True) if inserting.can_check(calls) else None,
+        with_check=partial(insert, must_check=True) if can_check else None,
     )
-    after_commit.publish(committed, producer, can_raise=not has_returned)
+    if committed:
+        after_commit.publish(committed, producer, can_raise=not has_returned)
 
 
 def _add_hooks(db: Any, calls: Sequence[OutgoingCall], new: list[OutgoingCall]) -> None:

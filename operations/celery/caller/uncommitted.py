@@ -9,8 +9,6 @@ from collections.abc import Iterable, Sequence
 from itertools import chain, groupby
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, connections
-
 from locks.transactions import commit_hooks, is_in_test_case
 from operations.celery.caller import after_commit, many_calls, packing, rollbacks
 from operations.celery.caller.call import OutgoingCall
@@ -114,13 +112,13 @@ def can_be_packed(hook: object) -> bool:
     return type(hook) is Uncommitted and all(call.kept.result is not None for call in hook.calls)
 
 
-def pack_if_many(new: Sequence[OutgoingCall]) -> None:
+def pack_if_many(db: Any, new: Sequence[OutgoingCall]) -> None:
     """Before new calls are stored, compress the earlier ones if ``packing.PAGE`` have gathered.
 
     Nothing is compressed in a ``TestCase`` or under ``drain()``, because both find hooks by their
     positions in Django's list.
     """
-    db, kept = connections[DEFAULT_DB_ALIAS], new[0].kept
+    kept = new[0].kept
     if not db.in_atomic_block or kept.on_commit or kept.is_drained or is_in_test_case(db):
         return
     memory = many_calls.memory_of(db)

@@ -71,7 +71,7 @@ def address_of(app: Any) -> str:
     """
     url, options = _settings_of(app)
     words, options = [nodes_of(_split(url))], options or {}
-    words += [f"{name}={options[name]}" for name in _NAMESPACES if options.get(name)]
+    words += [f"{name}={options[name]}" for name in filter(options.get, _NAMESPACES)]
     if queues := options.get("predefined_queues"):
         # On SQS, only the queues' URLs tell one account or environment from another. Use a single
         # queue, so that adding a queue doesn't change the address.
@@ -81,7 +81,7 @@ def address_of(app: Any) -> str:
 
 
 def nodes_of(urls: list[str]) -> str:
-    return ";".join(sorted({_node(url) for url in urls if url}))
+    return ";".join(sorted(set(map(_node, filter(None, urls)))))
 
 
 @lru_cache(maxsize=64)

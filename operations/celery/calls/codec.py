@@ -4,8 +4,7 @@ Rows hold JSON data rather than serialized text, so that operators can read the 
 """
 
 import json
-import math
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from typing import Any
 
@@ -13,6 +12,7 @@ from kombu import serialization
 
 #: Data that is nested more deeply is stored as text.
 DEEPEST = 30
+_NESTED = list, dict
 
 
 @cache
@@ -52,21 +52,30 @@ def packed(data: Any) -> Any:
     return data if is_storable(data) else json.dumps(data)
 
 
-def is_storable(data: Any, depth: int = 0) -> bool:
+def is_storable(data: Any) -> bool:
     """Return whether the value is JSON data that PostgreSQL stores and returns unchanged."""
-    if isinstance(data, (list, dict)):
-        for item in [*data, *data.values()] if isinstance(data, dict) else data:
-            if type(item) is str and item.isascii() and "\0" not in item:
-                continue
-            is_plain = item is None or type(item) is int
-            if not (is_plain or (depth < DEEPEST and is_storable(item, depth + 1))):
+    texts: list[str] = []
+    if not _is_json([data], texts, 0):
+        return False
+    text = "".join(texts)
+    return "\0" not in text and (text.isascii() or text.encode(errors="replace").decode() == text)
+
+
+def _is_json(items: Iterable[Any], texts: list[str], depth: int) -> bool:
+    """Do the work of :func:`is_storable`, but only collect the strings, to check them at once."""
+    for item in items:
+        if isinstance(item, str):
+            texts.append(item)
+        elif item is None or isinstance(item, int):
+            continue
+        elif isinstance(item, _NESTED):
+            inner = [*item, *item.values()] if isinstance(item, dict) else item
+            if depth >= DEEPEST or (inner and not _is_json(inner, texts, depth + 1)):
                 return False
-        return depth < DEEPEST
-    if isinstance(data, str):
-        return "\0" not in data and data.encode(errors="replace").decode() == data
-    if isinstance(data, float):  # PostgreSQL would return 1e16 as an integer
-        return math.isfinite(data) and abs(data) < 1e16 and repr(data) != "-0.0"
-    return data is None or isinstance(data, int)
+        # PostgreSQL would return 1e16 as an integer.
+        elif not (isinstance(item, float) and abs(item) < 1e16 and (item or str(item) != "-0.0")):
+            return False
+    return True
 
 
 def key_orders(data: Any) -> list[list[int]]:
@@ -76,7 +85,7 @@ def key_orders(data: Any) -> list[list[int]]:
     """
     orders: list[list[int]] = []
     known: dict[tuple[str, ...], list[int]] = {}  # the items of a long list share their keys
-    rest: list[Any] = [data] if isinstance(data, (dict, list)) else []
+    rest: list[Any] = [data] if isinstance(data, _NESTED) else []
     while rest:
         if isinstance(items := rest.pop(), dict):
             if len(keys := tuple(items)) > 1:
@@ -85,7 +94,7 @@ def key_orders(data: Any) -> list[list[int]]:
                     known[keys] = [places[key] for key in keys]
                 orders.append(known[keys])
             items = items.values()
-        rest += [item for item in reversed(items) if isinstance(item, (dict, list))]
+        rest += [item for item in reversed(items) if item and isinstance(item, _NESTED)]
     return orders
 
 

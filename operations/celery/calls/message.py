@@ -88,9 +88,10 @@ class Message:
             if len(text) < 500 and "json" in content_type
             else {}
         )
-        if not reprs or any(headers.get(name) != reprs[name] for name in reprs):
-            reprs = _reprs(app, *body[:2])
-        message.default_reprs = tuple(name for name in reprs if headers.get(name) == reprs[name])
+        if not (reprs and reprs.items() <= headers.items()):
+            usual = _reprs(app, *body[:2])
+            reprs = {name: each for name, each in usual.items() if headers.get(name) == each}
+        message.default_reprs = tuple(reprs)
         return message
 
     @classmethod
@@ -163,7 +164,7 @@ class Message:
             args, kwargs, canvas = data
             if str(request.get("argsrepr")).startswith("["):
                 notes |= Notes(list=True)  # ``args`` was a list, while ``delay()`` passes a tuple
-            args, kwargs = codec.packed(args), codec.packed(kwargs)
+            args, kwargs = args and codec.packed(args), kwargs and codec.packed(kwargs)
             request |= {name: canvas[name] for name in CANVAS if canvas.get(name) is not None}
         else:
             body = self.body.encode() if isinstance(self.body, str) else self.body
@@ -239,8 +240,8 @@ class Message:
 
     def time(self, header: str, app: Any) -> datetime | None:
         """Return the header ``eta`` or ``expires`` as an aware datetime, or None."""
-        moment = maybe_iso8601(self.headers.get(header))
-        return maybe_make_aware(moment, app.timezone) if moment else None
+        moment = self.headers.get(header)
+        return maybe_make_aware(maybe_iso8601(moment), app.timezone) if moment else None
 
 
 def arguments_in(body: Any) -> tuple[Any, Any]:
@@ -268,9 +269,11 @@ def _storable_options(options: dict[str, Any]) -> dict[str, Any]:
     """
     storable = {}
     for name, value in options.items():
+        if type(value) in (int, bool):
+            storable[name] = value
+            continue
         with suppress(EncodeError):
-            data = value if type(value) in (int, bool) else codec.encode(value, "json")
-            if codec.is_storable(data):
+            if codec.is_storable(data := codec.encode(value, "json")):
                 storable[name] = data
     return storable
 

@@ -78,9 +78,10 @@ class Ticket:
         return self.is_resent or is_redelivered(received)
 
     def header(self) -> dict[str, Any]:
-        header = vars(self) | {"id": str(self.id), "sent": repr(self.sent)}
-        header[_ROUTE_KEY] = header.pop("route")
-        return header
+        """Return the header, without the empty values that :meth:`read` fills in."""
+        header = {name: value for name, value in vars(self).items() if value}
+        header[_ROUTE_KEY] = header.pop("route", "")
+        return header | {"id": str(self.id), "sent": repr(self.sent), "epoch": self.epoch}
 
     @classmethod
     def read(cls, headers: Any) -> "Ticket | None":
@@ -235,10 +236,12 @@ def send_message(
 def send(producer: Any, body: Any, **options: Any) -> None:
     """Publish a message, and fail at once if the broker is down."""
     connect(producer)
-    if producer.connection.transport.driver_type == "redis":
+    connection = producer.connection
+    if connection.transport.driver_type == "redis":
         _spare_redis(producer, options)
-    policy = _AT_ONCE | {"max_retries": max(1, len(_nodes(producer.connection)))}
-    producer.publish(body, **options | {"retry": True, "retry_policy": policy})
+    options["retry"] = True
+    options["retry_policy"] = _AT_ONCE | {"max_retries": len(_nodes(connection)) or 1}
+    producer.publish(body, **options)
 
 
 def _spare_redis(producer: Any, options: dict[str, Any]) -> None:

@@ -31,7 +31,7 @@ def chosen_in(task: Any, options: Mapping[str, Any]) -> list[str]:
     Celery has already added the task's defaults to ``options``, so only a different value counts.
     """
     usual = task._get_exec_options()
-    given = [name for name in _OPTIONS if options.get(name)]
+    given = filter(options.get, _OPTIONS)
     # Use ``not ==``, because the ``!=`` of kombu's Queue and Exchange is wrong when the other side
     # has another type.
     return [name for name in given if not options[name] == usual.get(name)]  # noqa: SIM201

@@ -1,7 +1,6 @@
 """Running Sekali's SQL on the project's own connection, and repeating it when that can help."""
 
 import random
-import re
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
@@ -240,14 +239,15 @@ def array(values: Iterable[object]) -> str:
 
     Psycopg takes several times as long to convert a list.
     """
-    items = (
-        value.hex if isinstance(value, UUID) else '"' + _SPECIAL.sub(r"\\\g<0>", str(value)) + '"'
+    items = [
+        value.hex
+        if isinstance(value, UUID)
+        else '"' + str(value).replace("\\", "\\\\").replace('"', '\\"') + '"'
         for value in values
-    )
+    ]
     return Array("{" + ",".join(items) + "}")
 
 
-_SPECIAL = re.compile(r'["\\]')
 #: A prefix that turns off sequential scans and JIT. Statements that are sent together share a
 #: transaction, and the settings end with it.
 INDEXES_ONLY = "SET LOCAL enable_seqscan = off; SET LOCAL jit = off; "

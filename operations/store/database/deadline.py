@@ -99,8 +99,9 @@ def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
     :param seconds: by default the limit of the enclosing block, or else ``USUAL``
     """
     outer = _limits.get()
-    default = outer.unless_busy if outer.unless_busy < math.inf else USUAL
-    usual = min(seconds or default, outer.unless_busy)
+    if not seconds and outer.unless_busy < math.inf:
+        return holding(_limits, outer)
+    usual = min(seconds or USUAL, outer.unless_busy)
     return holding(_limits, _Limits(outer.strict, usual, outer.to_connect, outer.until))
 
 

@@ -28,6 +28,7 @@ from locks.transactions import run_last_hook_first
 from operations import NotAccepting, operation
 from operations.celery.caller import admitting, after_commit, groups, inserting
 from operations.celery.caller.held_calls import HeldCalls
+from operations.celery.calls.publishing import Ticket
 from operations.celery.dispatcher import dispatching
 from operations.models import Operation
 from operations.running.attempts import executor
@@ -283,7 +284,7 @@ def test_a_connection_that_breaks_during_a_batch_delays_no_call(app, redis_proxy
     loop(call)
     messages = take(app)
     assert ([each.payload[0][0] for each in messages], unsent()) == (ROWS, [])
-    assert {each.headers["sekali"]["is_resent"] for each in messages} == {
+    assert {Ticket.read(each.headers).is_resent for each in messages} == {
         hasattr(Producer, "batch")
     }
     assert b"".join(redis_proxy.requests).count(b"\r\nPUBLISH\r\n") == len(ROWS)

@@ -17,6 +17,7 @@ from kombu import Exchange, Producer, Queue
 
 from locks.transactions import commit_hooks, run_commit_hooks, run_last_hook_first
 from operations.celery.caller import after_commit, groups, packing, uncommitted
+from operations.celery.calls.publishing import Ticket
 from operations.models import Operation
 from tests.operations.celery.tasks.call_loops import (
     ROWS,
@@ -221,7 +222,7 @@ def test_a_slow_loop_gets_the_time_to_publish(app, call, settings, monkeypatch, 
     loop(call)
     later = Operation.objects.filter(due_at__gt=timezone.now() + timedelta(minutes=10))
     assert later.count() == len(ROWS) * is_extended
-    assert {each.headers["sekali"]["is_resent"] for each in take(app)} == {not is_extended}
+    assert {Ticket.read(each.headers).is_resent for each in take(app)} == {not is_extended}
 
 
 def test_countdowns_are_left_to_the_dispatcher(app, call):

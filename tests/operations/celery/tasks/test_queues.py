@@ -16,6 +16,7 @@ from operations import testing
 from operations.celery import make_durable
 from operations.celery.caller import after_commit
 from operations.celery.calls import connections, publishing, receipts
+from operations.celery.calls.publishing import Ticket
 from operations.celery.dispatcher import dispatching, lost_calls
 from operations.models import DeadLetter, Operation
 from operations.operators.diagnostics.doctor.examination import examine
@@ -112,7 +113,7 @@ def test_a_message_that_its_caller_publishes_late_says_that_it_may_be_a_second_o
     with transaction.atomic():
         transaction.on_commit(lambda: monkeypatch.setattr(after_commit, "time", clock))
         echo.delay()
-    assert [each.headers["sekali"]["is_resent"] for each in take(app)] == [is_late]
+    assert [Ticket.read(each.headers).is_resent for each in take(app)] == [is_late]
 
 
 @pytest.mark.parametrize("options", [{"DelaySeconds": 60}, {"headers": {"x-delay": 60_000}}])
