@@ -99,6 +99,16 @@ def test_a_data_migration_before_the_procedure_keeps_its_transaction(app, echo, 
         assert (sent(app), stored()) == ([1], [])
 
 
+def test_the_procedure_has_the_same_condition_on_controls_as_the_code(database):
+    def is_in_procedure(condition):
+        return f"WHERE {' '.join(condition.split())};" in " ".join(source.split())
+
+    (source,) = sql("SELECT prosrc FROM pg_proc WHERE proname = 'operations_store_calls'")
+    condition = plain_calls.has_no_control("ANY(kinds)")
+    assert is_in_procedure(condition), "Add a migration that replaces the procedure."
+    assert not is_in_procedure(condition.replace("OR max_running IS NOT NULL", ""))
+
+
 def test_behind_pgbouncer(echo, pooler):
     with connected_with(HOST="127.0.0.1", PORT=pooler(1).port, OPTIONS={}, CONN_MAX_AGE=None):
         assert_calls_share_the_transaction(echo)
