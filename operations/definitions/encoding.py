@@ -192,6 +192,8 @@ class Writer:
         if cls is list:
             self._spend(2)
             return [self._plain(item) for item in value]
+        if cls is dict:
+            return self._plain_mapping(value)
         match value:
             case Enum():
                 return self._plain(value.value)
@@ -207,8 +209,7 @@ class Writer:
             case Model():
                 return self._plain(value.pk)
             case Mapping():
-                self._spend(2)
-                return {self._plain_key(key): self._plain(item) for key, item in value.items()}
+                return self._plain_mapping(value)
             case set() | frozenset():
                 return sorted(self._plain(list(value)), key=repr)
         return self._plain(self._contents(value))
@@ -233,9 +234,14 @@ class Writer:
             return self._read(value)
         raise TypeError(f"An object of type {cls.__name__} is not JSON serializable.")
 
-    def _plain_key(self, key: Any) -> str:
-        key = self._plain(key)
-        return {True: "true", False: "false"}[key] if isinstance(key, bool) else str(key)
+    def _plain_mapping(self, value: Mapping[Any, Any]) -> dict[str, Any]:
+        self._spend(2)
+        plain = {}
+        for given, item in value.items():
+            if type(key := self._plain(given)) is not str:
+                key = str(key).lower() if isinstance(key, bool) else str(key)
+            plain[key] = self._plain(item)
+        return plain
 
     def _encode(self, value: Any) -> Any:  # noqa: C901
         cls = type(value)

@@ -6,10 +6,13 @@ identifies the secret key, and a keyed hash of each part.
 """
 
 import secrets
+from functools import lru_cache
+from hmac import HMAC
 from typing import Any
 
 from django.conf import settings
 from django.utils.crypto import salted_hmac
+from django.utils.encoding import force_bytes
 
 from operations.observability import logs
 
@@ -29,7 +32,14 @@ def known_secrets() -> list[Any]:
 
 
 def keyed_hash(text: str, secret: str | None = None) -> str:
-    return salted_hmac("sekali.seal", text, secret, algorithm="sha256").hexdigest()
+    hashed = _empty_hash(settings.SECRET_KEY if secret is None else secret).copy()
+    hashed.update(force_bytes(text))
+    return hashed.hexdigest()
+
+
+@lru_cache(maxsize=16)
+def _empty_hash(secret: str) -> HMAC:
+    return salted_hmac("sekali.seal", "", secret, algorithm="sha256")
 
 
 def seal(*parts: str) -> str:

@@ -3,6 +3,7 @@
 import dataclasses
 import inspect
 import json
+import operator
 import sys
 import typing
 from collections import abc, deque
@@ -369,7 +370,7 @@ def _with_models(value: Any, validated: Any) -> Any:
     if cls is dict:  # pair by key, because pydantic reorders a TypedDict's keys
         old, new = value.values(), [validated.get(key, item) for key, item in value.items()]
     items = [a if a is b else _with_models(a, b) for a, b in zip(old, new, strict=True)]
-    if all(a is b for a, b in zip(old, items, strict=True)):
+    if all(map(operator.is_, old, items)):
         return value
     return dict(zip(value, items, strict=True)) if cls is dict else cls(items)
 

@@ -72,15 +72,15 @@ def _in_field(field: Any, value: Any, prefix: str) -> _Paths:
 def _in_hint(hint: Any, value: Any, prefix: str) -> _Paths:
     if type(value) in SCALARS:
         return
-    origin = typing.get_origin(hint) or hint
-    if members := _members(origin, typing.get_args(hint)):
+    origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
+    if members := _members(origin, arguments):
         parts = [(member, value, prefix) for member in members]
     elif typing_extensions.is_typeddict(origin) and isinstance(value, Mapping):
         hints = _hints(origin)
         yield from ((f"{prefix}{key}", key in hints) for key in value)
         parts = [(hints[key], value[key], f"{prefix}{key}.") for key in value if key in hints]
     else:
-        parts = _contents(origin, typing.get_args(hint), value, prefix)
+        parts = _contents(origin, arguments, value, prefix)
     for part in parts:
         yield from _in_hint(*part)
 

@@ -57,19 +57,25 @@ def is_storable(data: Any) -> bool:
     texts: list[str] = []
     if not _is_json([data], texts, 0):
         return False
-    text = "".join(texts)
+    try:
+        text = "".join(texts)
+    except TypeError:  # a key is no string
+        return is_storable(texts)
     return "\0" not in text and (text.isascii() or text.encode(errors="replace").decode() == text)
 
 
 def _is_json(items: Iterable[Any], texts: list[str], depth: int) -> bool:
-    """Do the work of :func:`is_storable`, but only collect the strings, to check them at once."""
+    """Do the work of :func:`is_storable`, but collect strings and keys, to check them at once."""
     for item in items:
         if isinstance(item, str):
             texts.append(item)
         elif item is None or isinstance(item, int):
             continue
         elif isinstance(item, _NESTED):
-            inner = [*item, *item.values()] if isinstance(item, dict) else item
+            inner: Any = item
+            if isinstance(item, dict):
+                texts += item
+                inner = item.values()
             if depth >= DEEPEST or (inner and not _is_json(inner, texts, depth + 1)):
                 return False
         # PostgreSQL would return 1e16 as an integer.

@@ -59,16 +59,16 @@ def identify(request: Any, user: Any, options: Options, key: str, place: list[st
     with idempotency_key.refusing_missing_scope():
         named = options.scope(request) if options.scope else None
     scope = clients.scope_of(named)
-    id, former_id = (_id_of(user_type, pk, each, place, key) for each in (scope.name, scope.former))
+    has_moved = scope.former != scope.name
     return Identity(
-        id,
+        _id_of(user_type, pk, scope.name, place, key),
         key,
         owner="" if clients.user_id_of(request, user) is None else pk,
         scope=scope.name,
         # A view's scope tells its clients apart, and an event is the same whoever delivers it.
         client=Client() if scope.of_view or options.key else clients.client_of(request, user),
         caller_columns=columns_of(request, user, options),
-        former_id=None if former_id == id else former_id,
+        former_id=_id_of(user_type, pk, scope.former, place, key) if has_moved else None,
     )
 
 
