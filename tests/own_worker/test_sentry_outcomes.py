@@ -99,6 +99,30 @@ def test_sentry_gets_one_event_for_each_call_that_dies_with_its_worker(new_shop,
     events = [each for each in sentry.sentry_items("event") if "exception" in each]
     assert [each["exception"]["values"][-1]["type"] for each in events] == ["WorkerLost"] * 3
     assert len({each["extra"]["operation_id"] for each in events}) == 3
+    assert [each.get("transaction") for each in events] == [None] * 3
+
+
+LOST_OPERATION = """
+import os, signal
+from operations import operation
+
+@operation
+def lose():
+    os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_the_event_for_a_lost_operation_is_not_named_after_a_statement(new_shop, lab):
+    with receiver(lab.port()) as sentry:
+        shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
+        shop.project.append("shop/tasks.py", LOST_OPERATION)
+        worker = shop.worker("-c 1")
+        shop.evaluate("shop.tasks", "str(lose.enqueue().id)")
+        wait_until(lambda: any("exception" in each for each in sentry.sentry_items("event")))
+        worker.terminate()
+    (event,) = [each for each in sentry.sentry_items("event") if "exception" in each]
+    assert event["exception"]["values"][-1]["type"] == "WorkerLost"
+    assert event.get("transaction") is None
 
 
 INVITE = """
