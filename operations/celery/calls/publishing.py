@@ -7,7 +7,7 @@ import uuid
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -37,6 +37,8 @@ _ROUTE_KEY = "line"
 #: The Redis key with which :func:`check_writing` tries a write. The key is never stored.
 _PROBE = "sekali-probe"
 
+#: A worker reads each ticket several times.
+_uuid = lru_cache(maxsize=4)(uuid.UUID)
 _paused_until: WeakKeyDictionary[Any, dict[str, float]] = WeakKeyDictionary()
 
 
@@ -89,9 +91,9 @@ class Ticket:
         if not (header := (headers or {}).get(OWN)):
             return None
         with suppress(KeyError, TypeError, ValueError, AttributeError):
-            known = {name: header[name] for name in cls.__annotations__ if name in header}
+            known = {name: header[name] for name in header.keys() & cls.__annotations__}
             known["route"] = header[_ROUTE_KEY]
-            return cls(**known | {"id": uuid.UUID(header["id"]), "sent": float(header["sent"])})
+            return cls(**known | {"id": _uuid(header["id"]), "sent": float(header["sent"])})
         return None
 
 

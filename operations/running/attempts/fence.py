@@ -39,7 +39,13 @@ from operations.running.attempts.progress import Reporter
 from operations.running.attempts.session import Session
 from operations.store.claiming import claims
 from operations.store.claiming.claimed_row import ClaimedRow
-from operations.store.database import DatabaseUnavailable, Pipelined, persistently
+from operations.store.database import (
+    DatabaseUnavailable,
+    Pipelined,
+    Runner,
+    persistently,
+    run_prepared,
+)
 from operations.store.database.deadline import has_expired, unless_busy
 from operations.store.ended import dead_letters, reading
 from operations.store.ending import deferral, settlement, taking_back
@@ -364,6 +370,7 @@ class FencedClaim:
         *,
         is_last: bool = False,
         next_claim: Callable[[], Pipelined | None] | None = None,
+        run: Runner = run_prepared,
     ) -> list[Envelope]:
         # Redact the cache keys now, because the attempt's history outlasts the task's arguments.
         keys = [redact_key(key) for key in [*self._invalidated, *invalidated][:MOST_KEYS]]
@@ -379,6 +386,7 @@ class FencedClaim:
             # A call that was merged into this one may have added its key after the claim.
             may_have_key=bool(self.row.idempotency_key or self.row.unique_key or self.kind.unique),
             next_claim=next_claim,
+            run=run,
         )
 
     def restore(self) -> bool:

@@ -31,6 +31,15 @@ from sekali.conf import conf
 HANDOVER = 0.1
 
 
+def are_possible(claim: Claim) -> bool:
+    """Return whether :func:`find` has anything to check. For most calls it hasn't."""
+    kind, row = claim.kind, claim.row
+    is_newer = row.payload_revision > kind.payload_revision
+    has_history = row.cancel_requested or row.losses or row.deferred_why
+    is_ordered = kind.resource or row.resource or kind.debounce or row.unique_key is not None
+    return bool(is_newer or has_history or is_ordered or kind.dependencies)
+
+
 def find(
     claim: Claim, lease: Callable[[Claim], None], admissions: Admissions | None
 ) -> AnyEnding | None:

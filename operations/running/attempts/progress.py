@@ -33,6 +33,10 @@ class Reporter:
         #: connection was too busy for a query. The level may then be stricter than READ COMMITTED.
         self._is_in_doubt = False
 
+    @property
+    def has_reported(self) -> bool:
+        return self._latest is not None
+
     def report(self, latest: Report, *, is_fenced: bool = True, **more: str) -> None:
         """Remember the latest progress, and find out the open transaction's isolation level.
 

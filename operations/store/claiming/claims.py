@@ -20,11 +20,13 @@ from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.database import (
     Pipelined,
     Row,
+    Runner,
     array,
     execute,
     fetch_all,
     fetch_one,
     read_committed,
+    run_prepared,
 )
 from operations.store.database.prepared import Statement
 from operations.store.database.stale_reads import ON_WRITABLE_SERVER
@@ -127,7 +129,9 @@ class ClaimRequest:
             claimed.received_at = pipelined.received_at
         return tried, claimed
 
-    def if_new(self, id: uuid.UUID, *, wait: float) -> ClaimedRow | None:
+    def if_new(
+        self, id: uuid.UUID, *, wait: float, run: Runner = run_prepared
+    ) -> ClaimedRow | None:
         """Claim a call that has never started with a shorter statement, which is always durable.
 
         :param wait: the seconds to wait for a locked row, before the statement fails
@@ -136,9 +140,9 @@ class ClaimRequest:
         parameters = self.parameters() | {"id": id, "lock_timeout": f"{wait * 1000:.0f}ms"}
         if parameters["starts"] is not None or parameters["is_loop"]:
             return None
-        if (row := fetch_one(next_up.CLAIM_NEW, parameters, prepared=True)) is None:
+        if not (rows := run(Statement(next_up.CLAIM_NEW, parameters)).rows):
             return None
-        row |= {"id": id, "prior_epoch": None, "prior_started_at": None}
+        row = rows[0] | {"id": id, "prior_epoch": None, "prior_started_at": None}
         return ClaimedRow(kind=self.kind, claimed_by=self.claimed_by, **row)
 
     def parameters(self) -> Row:

@@ -42,6 +42,8 @@ from sekali.database import is_read_only as is_read_only
 from sekali.database import require_postgres, sql_cursor
 
 T = TypeVar("T")
+#: Runs one statement, as :func:`run_prepared` does.
+Runner = Callable[[Statement], Result]
 
 #: How often a statement is tried that fails on a serialization failure or a deadlock.
 CONTENTION_TRIES = 12
@@ -105,6 +107,16 @@ def fetch_one(sql: str, parameters: Row, *, prepared: bool = False) -> Row | Non
 def execute(sql: str, parameters: Row, *, prepared: bool = False, indexed: bool = False) -> int:
     """Run a statement and return how many rows it changed."""
     return _run(sql, parameters, prepared, indexed).row_count
+
+
+def run_prepared(statement: Statement) -> Result:
+    """Run a statement as :func:`fetch_all` does with ``prepared=True``."""
+    return _run(*statement, prepared=True)
+
+
+def open_plans(database: BaseDatabaseWrapper) -> Plans | None:
+    """Return the prepared statements of a connection, or None unless it is open and can use any."""
+    return _plans_of(database) if database.connection else None
 
 
 def fetch_with_begin(sql: str, texts: dict[str, str]) -> list[Row]:

@@ -11,7 +11,8 @@ from operations.formats.choices import Category, Outcome, State
 from operations.observability.stored_text import RETRY_TRACEBACK_LIMIT
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.claiming.next_up import wake_on_commit, waking, woken
-from operations.store.database import Aborted, Pipelined, execute, fetch_last
+from operations.store.database import Aborted, Pipelined, Runner, execute, fetch_last, run_prepared
+from operations.store.database.prepared import Statement
 from operations.store.ending import operation_errors, unreported
 from operations.store.ending.ending_types import Dead, Done, Refusal, Retry
 from operations.store.running.task_payloads import ERASE_STEPS
@@ -106,6 +107,7 @@ def settle(
     has_steps: bool = False,
     may_have_key: bool = True,
     next_claim: Callable[[], Pipelined | None] | None = None,
+    run: Runner = run_prepared,
 ) -> list[Envelope]:
     """End the attempt, write its history, and wake the next call on its resource.
 
@@ -118,6 +120,7 @@ def settle(
     :param next_claim: returns the worker's next claim, to send with that commit. If the call has a
         resource, the statement that wakes the resource is sent instead, since it may change which
         call is next
+    :param run: runs the statement, except for a batch or with ``is_last``
     :returns: messages to publish after the commit
     :raises ClaimLost: the claim is lost, and the transaction must be rolled back
     """
@@ -149,7 +152,7 @@ def settle(
             raise ClaimLost(claim.id) from None
         if claim.resource and pipelined and pipelined.rows is not None:
             return woken(pipelined.rows)
-    elif not execute(SETTLE_SHORT if is_short else statement, parameters, prepared=True):
+    elif not run(Statement(SETTLE_SHORT if is_short else statement, parameters)).row_count:
         raise ClaimLost(claim.id)
     return wake_on_commit([claim.resource])
 
