@@ -134,7 +134,7 @@ def test_a_task_must_run_now(shop, page):
 def test_the_worker_finishes_the_run_of_a_killed_command(shop, tmp_path):
     shop.do("for _ in range(20): build_report.delay('killed')")
     (tmp_path / "run.decided").write_text("kill")
-    cancel = "sekali_tasks cancel *.build_report --where month=killed --reason Killed"
+    cancel = "sekali calls bulk-cancel *.build_report --where month=killed --reason Killed"
     ended = subprocess.run(
         [shop.python, "manage.py", *cancel.split()],
         cwd=shop.path,
