@@ -16,7 +16,6 @@ from typing import Any
 from django.contrib import auth
 from django.core import exceptions
 from django.db import Error, transaction
-from uuid_utils.compat import uuid7
 
 from locks.cache import running_calls
 from locks.leases import jobs
@@ -44,6 +43,8 @@ from operations.store.controls import quotas
 from operations.store.database import DatabaseUnavailable, RowLocked, forks, persistently
 from operations.store.waiting.messages import Envelope
 from sekali import lazy, tenants
+
+uuid7 = lazy.function("uuid_utils.compat:uuid7")
 
 log = logs.get_logger(__name__)
 _publish_on_commit = lazy.function("operations.calling.broker.after_commit:publish_on_commit")

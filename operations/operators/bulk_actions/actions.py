@@ -15,7 +15,6 @@ from django.db import InterfaceError, OperationalError
 from django.db.models import BooleanField, Case, F, Q, QuerySet, Value, When
 from django.db.models.expressions import RawSQL
 from django.db.models.functions import Coalesce, Now
-from uuid_utils.compat import uuid7
 
 from operations.definitions import registry
 from operations.definitions.compensation import COMPENSATION_SUFFIX
@@ -40,7 +39,7 @@ from operations.operators.bulk_actions import (
 from operations.operators.bulk_actions.call_filter import CallFilter
 from operations.operators.bulk_actions.filter_fields import InvalidFilter
 from operations.operators.bulk_actions.query import Item, Selection
-from operations.operators.dead_letters import drift, review
+from operations.operators.dead_letters import drift
 from operations.operators.dead_letters.skip_reasons import (
     CannotReplay,
     find_obstacles,
@@ -52,6 +51,10 @@ from operations.store.controls.audit import Author
 from operations.store.controls.operation_conditions import STATES, UNFINISHED
 from sekali import lazy
 from sekali.conf import conf
+
+uuid7 = lazy.function("uuid_utils.compat:uuid7")
+_replay = lazy.function("operations.operators.dead_letters.review:replay")
+_discard = lazy.function("operations.operators.dead_letters.review:discard")
 
 log = logs.get_logger(__name__)
 
@@ -375,7 +378,7 @@ class Replay(_OnLetters):
         return (letter.category == Category.DRIFT and drift.recheck_kind_of(letter.kind)) or ""
 
     def _decide(self, item: Item, letter: DeadLetter, author: Author, reason: str) -> None:
-        if review.replay(letter, by=author, reason=reason, payload=self.selection.payload):
+        if _replay(letter, by=author, reason=reason, payload=self.selection.payload):
             item.state = ItemState.IN_PROGRESS if letter.operation_id else ItemState.SUCCEEDED
 
 
@@ -395,7 +398,7 @@ class Discard(_OnLetters):
 
     def _decide(self, item: Item, letter: DeadLetter, author: Author, reason: str) -> None:
         compensation = uuid7()
-        state = review.discard(letter, by=author, reason=reason, compensation=compensation)
+        state = _discard(letter, by=author, reason=reason, compensation=compensation)
         if state == LetterState.DISCARDING:
             item.operation, item.state = compensation, ItemState.IN_PROGRESS
         elif state:
