@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 import pytest
 from django.contrib import messages
+from django.contrib.auth.decorators import login_required
 from django.contrib.auth.models import Group
 from django.db import transaction
 from django.http import HttpResponse, StreamingHttpResponse
@@ -98,6 +99,12 @@ class Story:
             options=chance.choice([{}, {"field": "once"}]),
         )
 
+    @property
+    def ends_login(self):
+        """Whether the view has replaced a user's session by the time the second click arrives."""
+        has_replaced = "new key" in self.actions and self.overlap != "view"
+        return has_replaced and not self.is_guest and self.ending in SUCCESSES
+
     def respond(self, request):
         for action in self.actions:
             ACTIONS[action](request)
@@ -150,7 +157,7 @@ def plainly(story, clicks):
     return click
 
 
-def twice(story, key):
+def twice(story, key, around=lambda view: view):
     has_paused, may_go_on = threading.Event(), threading.Event()
 
     def pause(place):
@@ -164,7 +171,7 @@ def twice(story, key):
         return story.respond(request)
 
     def click(browser, serve):
-        serve(idempotent(atomic=True, **story.options)(view))
+        serve(around(idempotent(atomic=True, **story.options)(view)))
         dropping = browser.dropping_responses()
         with ThreadPoolExecutor(2) as pool:
             first = pool.submit(closing, lambda: dropping.submit(once=key))
@@ -180,7 +187,8 @@ def twice(story, key):
 def check(site, settings, caplog, seed):
     chance = random.Random(seed)
     settings.MIDDLEWARE = MIDDLEWARE
-    use_sessions(settings, chance.choice(SESSION_ENGINES))
+    engine = chance.choice(SESSION_ENGINES)
+    use_sessions(settings, engine)
     use_templates(
         settings, quiet="Thanks", shown="{% for each in messages %}{{ each }}{% endfor %}"
     )
@@ -190,6 +198,13 @@ def check(site, settings, caplog, seed):
     if story.ending in ERRORS:
         story.overlap = "after"  # both clicks run, so an overlap would make the result a race
     caplog.clear()
+    if story.ends_login and engine != "signed_cookies":
+        # Django takes the second click for a guest's, so use the manual's remedy.
+        click = twice(story, f"{seed:032}", login_required(login_url="/login"))
+        found, plain = (live_through(site, story, each) for each in (click, plainly(story, 1)))
+        assert found["response"][:2] == (302, "/login?next=/act"), (seed, story)
+        assert found["rows"] == plain["rows"], (seed, story)
+        return
     found = live_through(site, story, twice(story, f"{seed:032}"))
     if any(each.msg == "form_not_protected" for each in caplog.records):
         assert story.ending == "stream", story
