@@ -181,9 +181,8 @@ class Executor:
 
     def admit(self, claim: Claim) -> AnyEnding | None:
         """Take the lease and return None if the handler may start, or else return an ending."""
-        if obstacles.are_possible(claim) and (
-            ending := obstacles.find(claim, self.lease, self._admissions)
-        ):
+        must_check = obstacles.are_possible(claim.kind, claim.row)
+        if must_check and (ending := obstacles.find(claim, self.lease, self._admissions)):
             claim.is_turned_away = True
             patiently(lambda: rates.refund(claim.row))
             return ending

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from django.core.exceptions import ImproperlyConfigured
 
 from locks import Lease, LeaseLost, LeaseUnavailable
-from operations.definitions import invocation
+from operations.definitions import Kind, invocation
 from operations.errors import Cancelled, NotReady, Wait
 from operations.observability import process_counts
 from operations.running.attempts import endings, lease_waits, repeats
@@ -20,6 +20,7 @@ from operations.running.attempts.release import (
 from operations.running.attempts.running_job import look_for_old_lease
 from operations.store.accepting import debounced_order
 from operations.store.claiming import claims
+from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.claiming.map_calls import deciding_reruns
 from operations.store.database import patiently
 from operations.store.ending import deferral, rescue
@@ -31,9 +32,8 @@ from sekali.conf import conf
 HANDOVER = 0.1
 
 
-def are_possible(claim: Claim) -> bool:
+def are_possible(kind: Kind, row: ClaimedRow) -> bool:
     """Return whether :func:`find` has anything to check. For most calls it hasn't."""
-    kind, row = claim.kind, claim.row
     is_newer = row.payload_revision > kind.payload_revision
     has_history = row.cancel_requested or row.losses or row.deferred_why
     is_ordered = kind.resource or row.resource or kind.debounce or row.unique_key is not None
