@@ -77,13 +77,13 @@ def check(side):
         "BENCH_TOOL": side.tool,
         "REDIS_URL": side.broker.url,
     }
-    if "PYTHONSAFEPATH" in side.env:  # it runs another commit
-        env |= {
-            name: side.env[name] for name in ("PYTHONSAFEPATH", "PYTHONPATH", "SEKALI_DEFAULTS")
-        }
+    if side.source:
+        env |= {name: side.env[name] for name in ("PYTHONPATH", "SEKALI_DEFAULTS")}
+    # Celery puts the working directory first in ``sys.path``, before Sekali is imported.
+    directory = side.source or TREE
     argv, times = [sys.executable, "-m", "tests.bench.small_shop"], []
     for _ in range(1 + _CHECKS):
         yield
-        modules, seconds = subprocess.check_output(argv, env=env, cwd=TREE).split()[-2:]
+        modules, seconds = subprocess.check_output(argv, env=env, cwd=directory).split()[-2:]
         times.append(1000 * float(seconds))
     return {MODULES: int(modules), CPU: median(times[1:])}

@@ -114,7 +114,7 @@ class Side(ExitStack):
     def __init__(self, lab, broker, tool, *, workers=None, prepare=None, source=None, **env):
         super().__init__()
         self.lab, self.broker, self.tool, self.prepare = lab, broker, tool, prepare
-        self.worker_lines = workers or WORKERS[tool]
+        self.worker_lines, self.source = workers or WORKERS[tool], source
         self.name = f"{tool}_{next(_numbers)}"
         self.tally = lab.directory / f"{self.name}.tally"
         self.env = {
@@ -129,7 +129,7 @@ class Side(ExitStack):
         if source:
             paths = filter(None, (str(source), str(TREE), self.env["PYTHONPATH"]))
             self.env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(paths)}
-            self.env["SEKALI_DEFAULTS"] = "0.17"  # 0.17.0 needs this, and later commits ignore it
+            self.env["SEKALI_DEFAULTS"] = "0.17"  # 0.17.0 needs this; later commits only warn
         self._template = f"{tool}_{source.name}_template" if source else f"{tool}_template"
         self._own_env = env
         self.db, self.processes = None, []

@@ -25,3 +25,15 @@ ENDPOINTS, EVENT_INTERVAL, REQUEST_TIMEOUT = 20, 2, 3
 
 def tool():
     return import_module(f"tests.bench.tools.{MODULE}")
+
+
+def check_source():
+    """With ``--against``, fail unless the other commit's packages are the imported ones.
+
+    Celery puts the working directory first in ``sys.path``, which could hide them.
+    """
+    if "PYTHONSAFEPATH" in os.environ:
+        source = os.environ["PYTHONPATH"].split(os.pathsep)[0]
+        for name in ("operations", "locks", "sekali"):
+            if not (path := import_module(name).__file__).startswith(source):
+                raise RuntimeError(f"{path} is not in {source}")

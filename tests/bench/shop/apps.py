@@ -1,6 +1,6 @@
 from django.apps import AppConfig
 
-from tests.bench.shop import tool
+from tests.bench.shop import check_source, tool
 
 
 class ShopApp(AppConfig):
@@ -10,3 +10,4 @@ class ShopApp(AppConfig):
 
     def ready(self):
         tool()
+        check_source()
