@@ -117,10 +117,10 @@ class FlakyClient(threading.Thread):
         actions = [self._submit] * self._habits.submits + others
         while not self._over.wait(self._random.uniform(0, self._habits.pause)):
             self._random.choice(actions)()
-        self._http.timeout = httpx.Timeout(15)
         for request in self.requests:
             while not request.ids and request.refused is None and not self._drained.is_set():
-                self._send(request)
+                # Wait longer now, or the clients' own repeats could keep a slow API too busy.
+                self._send(request, timeout=60)
         self.answered.set()
         reads = self.number < READERS
         while reads and not self._drained.wait(self._random.uniform(0, self._habits.pause)):
