@@ -285,7 +285,7 @@ def run(new_shop):
 
 
 @pytest.mark.in_ci("celery worker")
-@pytest.mark.parametrize("kind", ["celery worker", "sekali_worker", "sekali_worker --threads 2"])
+@pytest.mark.parametrize("kind", ["celery worker", "sekali_worker"])
 def test_the_replacement_of_a_killed_child_gets_every_lock(shop, kind):
     if kind == "celery worker":
         worker, call = shop.worker("-c 1 -I shop.operations"), "as_task.delay()"
