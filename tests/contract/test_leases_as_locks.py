@@ -3,10 +3,11 @@
 import random
 import threading
 from contextlib import suppress
-from datetime import date
+from datetime import date, timedelta
 from functools import partial
 
 import pytest
+from django.db.models.functions import Now
 
 from locks import Lease, LeaseHeld, LeaseLost, leased
 from locks.leases.backends.interface import Deadlock
@@ -220,6 +221,8 @@ def publishing(jobs, written, by="decorator", *, has_steps=False, **more):
 def test_a_debounced_retry_gets_the_newest_arguments(jobs, by, old):
     job = publishing(jobs, written := [], by)
     first = attempt_now(jobs, jobs.call(job, old))
+    later = Now() + timedelta(hours=1)  # a retry that is due would get the resource first
+    Operation.objects.update(not_before=later, due_at=later)
     for version in 2, 3:
         assert attempt_now(jobs, jobs.call(job, version)).result == version
     first = attempt_now(jobs, first)

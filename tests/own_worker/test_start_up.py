@@ -137,7 +137,7 @@ def test_a_worker_of_an_application_without_the_line_ends_stored_calls(new_shop)
     [
         ("-m celery -A mysite worker", "celery.worker.request", "Request._announce_revoked"),
         ("-m celery -A mysite worker", "celery.app.trace", "trace_ok_t"),
-        ("manage.py sekali_worker", "celery.concurrency.asynpool", "Worker"),
+        ("manage.py sekali_worker", "celery.concurrency.asynpool", "AsynPool._on_soft_timeout"),
     ],
 )
 def test_a_worker_refuses_a_celery_that_lacks_a_hook(new_shop, command, module, name):
@@ -154,7 +154,7 @@ def test_a_worker_warns_of_an_untested_version(new_shop):
     untested = "v.LIBRARIES = [v.Library('celery', untested='5')]"
     shop.project.append(
         "mysite/celery.py",
-        f"from operations.observability import library_versions as v; {untested}",
+        f"from operations.celery import library_versions as v; {untested}",
     )
     assert "operations.W030" in shop.worker("-P solo").output()
 
