@@ -105,6 +105,9 @@ class AgedWorker(Drill):
 
     def reconnect(self, name):
         before = self.logged("Connected to ")
+        if self.broker.url.startswith("redis"):  # only a worker that waits there notices a reset
+            seen = len(self.broker.requests)
+            wait_until(lambda: b"BRPOP" in b"".join(self.broker.requests[seen:]))
         self.broker.reset_all()
         wait_until(lambda: self.logged("Connected to ") > before)
         self.send(f"single({name!r})")

@@ -95,7 +95,7 @@ class ProcessWide:
 heartbeat.LONG_ATTEMPT = float("inf")
 
 if os.environ.get("SHARE_EVERYTHING"):
-    vars(logs)["_context"] = ProcessWide({})
+    vars(logs)["_context"] = ProcessWide(dict)
     vars(redaction)["_personal"] = ProcessWide(())
     vars(stored_log)["_current"] = ProcessWide(None)
     vars(trans_real)["_active"] = SimpleNamespace()
