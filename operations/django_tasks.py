@@ -26,7 +26,7 @@ from operations.observability.stored_text import TRACEBACK_LIMIT, storable
 from operations.running.attempts import soft_time_limit
 from operations.running.attempts.claim import Claim
 from operations.running.attempts.endings import ending_of, stops_process
-from operations.store.database import persistently
+from operations.store.database import patiently
 from operations.store.ending.ending_types import Dead, Refusal
 from sekali.annotations import signature_of
 from sekali.conf import conf
@@ -229,7 +229,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             # Keep trying to store the result. The task has succeeded, even if its idle database
             # connection was dropped meanwhile.
             with soft_time_limit.postponed():
-                persistently(finish, patience=conf.SEKALI_CLAIM_TTL)
+                patiently(finish)
 
     def _finished(self, result: Any, status: Any, value: Any = None) -> None:
         ended = replace(result, status=status, finished_at=timezone.now())

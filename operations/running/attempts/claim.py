@@ -30,11 +30,10 @@ from operations.running.attempts.caught_errors import CaughtErrors
 from operations.running.attempts.fence import FencedClaim
 from operations.running.attempts.step_rules import key_of_step, stored_result, used_twice
 from operations.store.claiming.claims import fence
-from operations.store.database import left_loop, persistently
+from operations.store.database import left_loop, patiently, persistently
 from operations.store.running import steps, stored_errors
 from operations.store.running.steps import Checkpoint, Suspended
 from operations.store.shared_sql import claim_parameters
-from sekali.conf import conf
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -311,7 +310,7 @@ class Claim(FencedClaim):
         The next attempt then runs those steps again, instead of raising their stored errors.
         """
         if rows := self._errors.named_by(error):
-            persistently(lambda: steps.forget(self.row, rows), patience=conf.SEKALI_CLAIM_TTL)
+            patiently(lambda: steps.forget(self.row, rows))
             self._errors.is_retried = True
 
     def steps_skipped_after(self, error: BaseException) -> list[str]:
@@ -553,7 +552,7 @@ class Claim(FencedClaim):
             if not self.session.in_transaction:
                 self.session.before_commit(name)
             with self.session.reconnecting():
-                step, cancelled = persistently(store, patience=conf.SEKALI_CLAIM_TTL)
+                step, cancelled = patiently(store)
             if cancelled:
                 self.row = replace(self.row, cancel_requested=True)
             self.session.on_commit(partial(self._remember, step))

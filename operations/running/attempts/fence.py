@@ -43,7 +43,7 @@ from operations.store.database import (
     DatabaseUnavailable,
     Pipelined,
     Runner,
-    persistently,
+    patiently,
     run_prepared,
 )
 from operations.store.database.deadline import has_expired, unless_busy
@@ -292,7 +292,7 @@ class FencedClaim:
         ask = partial(reading.has_committed, self.row, "" if self.requested_end else step)
         try:
             with self.session.reconnecting():
-                return persistently(ask, patience=conf.SEKALI_CLAIM_TTL)
+                return patiently(ask)
         except DatabaseUnavailable:
             return False
 
