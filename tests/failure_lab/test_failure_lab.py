@@ -26,7 +26,7 @@ FIRST = (
 
 @pytest.mark.new_database
 @pytest.mark.short_timeouts
-@pytest.mark.timeout(SECONDS + 900)
+@pytest.mark.timeout(2 * SECONDS + 900)  # the backlog can take as long as the faults
 def test_every_invariant_holds(platform: Platform) -> None:
     """On each broker, with one worker of each type. ``make chaos`` runs it longer."""
     print(f"CHAOS_SEED={SEED}")  # noqa: T201  (shown when the test fails)
