@@ -4,6 +4,8 @@ import re
 import subprocess
 import sys
 import textwrap
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import psycopg
@@ -62,6 +64,27 @@ def test_a_killed_broker_restarts_with_its_port_and_data(broker: ValkeyServer) -
         assert client.get("kept") == b"1"
         broker.flush()
         assert client.dbsize() == 0
+
+
+def test_a_snapshot_never_holds_half_a_transaction(broker: ValkeyServer) -> None:
+    """Otherwise kombu's copy of a message can lose its index entry, and never be restored."""
+
+    def write():
+        while not is_over.is_set():
+            client.pipeline().incr("copies").incr("index").execute()
+
+    is_over = threading.Event()
+    with broker.client() as client, ThreadPoolExecutor() as pool:
+        writing = pool.submit(write)
+        try:
+            wait_until(lambda: client.get("copies"))
+            for _ in range(20):
+                broker.rewind(0)
+                copies, index = client.mget("copies", "index")
+                assert copies == index
+        finally:
+            is_over.set()
+        writing.result()
 
 
 def test_a_paused_database_does_not_answer(postgres: PostgresServer) -> None:

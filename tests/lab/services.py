@@ -40,6 +40,14 @@ ROLE = "sekali"
 DATABASE = "sekali_tests"
 TEMPLATE = "sekali_template"
 _POSTGRES_OPTIONS = {"max_connections": "300", "scram_iterations": "1"}
+#: A script sees all keys at one moment, as a real snapshot does.
+_SNAPSHOT = """
+local keys = redis.call("KEYS", "*")
+for number, key in ipairs(keys) do
+    keys[number] = {key, redis.call("PTTL", key), redis.call("DUMP", key)}
+end
+return keys
+"""
 #: Otherwise each connection of a recent redis-py looks up the library's version on the disk.
 _UNNAMED = (
     {"driver_info": None} if "driver_info" in signature(redis.Redis.__init__).parameters else {}
@@ -215,10 +223,8 @@ class ValkeyServer(Server):
         """Wait so long, then restore the data of before, as a restart from an old file does."""
         with self.client() as client, client.pipeline(transaction=True) as restored:
             restored.flushdb()
-            for key in client.keys("*"):
-                ttl, value = client.pttl(key), client.dump(key)
-                if value is not None:
-                    restored.restore(key, max(ttl, 0), value)
+            for key, ttl, value in client.eval(_SNAPSHOT, 0):
+                restored.restore(key, 0 if ttl < 0 else max(ttl, 1), value)  # 0 never expires
             time.sleep(seconds)
             restored.execute()
 
