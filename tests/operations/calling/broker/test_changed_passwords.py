@@ -29,6 +29,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 FEW = 4
 #: The main process of a worker, and its children.
 PROCESSES = 3
+CONSUMER = "celery.worker.consumer.consumer"
 
 
 @contextmanager
@@ -78,9 +79,10 @@ def changed_in_rabbitmq(server: RabbitServer) -> Iterator[None]:
 def complaints(process: Process, start: int) -> list[dict[str, Any]]:
     """What a process has logged as a warning or worse after its first ``start`` lines.
 
-    A slow worker makes messages count as lost, with or without an outage.
+    A slow worker makes messages count as lost, with or without an outage. Celery's consumer
+    logs each try to reconnect, with pauses of its own.
     """
-    lines = process.log_lines()[start:]
+    lines = [line for line in process.log_lines()[start:] if line["logger"] != CONSUMER]
     return [line for line in lines if line["level"] != "info" and line["event"] != "messages_lost"]
 
 
@@ -122,7 +124,7 @@ def goes_on(stack: Stack, url: str, change: AbstractContextManager[None]) -> Non
         # Each process of a worker keeps its own pauses.
         assert all(count <= PROCESSES * (1 + pauses) for count in times.values()), found
     assert str(address.password) not in said
-    assert "Traceback" not in said
+    assert not [line for line in said.splitlines() if "Traceback" in line and CONSUMER not in line]
     assert [process.pid for process in running] == ids
     assert all(process.is_running for process in running)
 
