@@ -72,7 +72,8 @@ def test_every_command_finds_an_author(stack: Stack) -> None:
 def _commands_with_an_author() -> set[str]:
     names = ("author_of(", "add_author_arguments(", "login_name(", "getuser(")
     return {
-        path.stem
-        for path in TREE.glob("*/management/commands/*.py")
+        path.stem if folder == "commands" else "sekali"
+        for folder in ("commands", "nouns")
+        for path in TREE.glob(f"*/management/{folder}/*.py")
         if any(name in path.read_text() for name in names)
     }

@@ -75,10 +75,6 @@ UNSTORED_CALL_IS_REFUSED = """A `delay()` that returns has stored its call, so i
 database is down, even if the task needs no database. The caller knows that nothing was accepted,
 and a task that is the caller becomes a dead letter. `sekali=False` lets such a task go out."""
 
-UNREAD_SUCCESS_TIMES_OUT = """Celery reads no result while it reconnects to its broker, and then
-enforces time limits first. Only a success in the database could correct that. So both twins run
-the errback, and Sekali's also records the failure, as a dead letter."""
-
 LOST_LEASE_ROLLS_BACK = """A transaction holds its lease until the commit, and rolls back if the
 lease is lost, since another holder may have read the old rows. redis-py's lock has ended by then,
 which loses updates without any fault; see `lock_ends_before_commit`."""
@@ -146,8 +142,7 @@ TABLE = [
     *twins(lost_workers.declined_charge_without_database, is_long=True,
            plain=Harm(failed=1), sekali=Harm(failed=1)),
     *twins(lost_workers.charge_without_broker_or_database, is_long=True,
-           plain=Harm(repeated=1), sekali=Harm(repeated=1, failed=1),
-           exception=UNREAD_SUCCESS_TIMES_OUT),
+           plain=Harm(repeated=1), sekali=NONE),
     *twins(lost_workers.frozen_charge, is_long=True,
            plain=NONE, sekali=Harm(repeated=1, failed=1), exception=SILENT_WORKER_RUNS_BOTH),
 

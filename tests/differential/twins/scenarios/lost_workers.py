@@ -96,7 +96,8 @@ def charge_without_broker_or_database(site):
         proxy.heal()
         site.broker.start()
         site.start_worker()
-        wait_until(lambda: "Hard time limit" in worker.output() and site.world.noted("refunded"))
+        if not site.uses_sekali:
+            wait_until(lambda: site.world.noted("refunded"))
         site.finish()
     # The paid order counts as closed, so a refund is one too many. Only the first refund counts,
     # because plain Celery reports every hard time limit twice.

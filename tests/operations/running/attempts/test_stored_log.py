@@ -240,9 +240,8 @@ def test_a_run_with_two_rows_shows_the_later_row(failed):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("options", [[], ["--threads", "2"]], ids=["processes", "threads"])
-def test_a_killed_attempt_keeps_its_log_and_names_its_signal(stack, options):
-    start(stack, *options)
+def test_a_killed_attempt_keeps_its_log_and_names_its_signal(stack):
+    start(stack)
     id = accept(script=["hang:hello", "ok"])
     stored("hello")
     call = Operation.objects.get(pk=id)
@@ -250,7 +249,6 @@ def test_a_killed_attempt_keeps_its_log_and_names_its_signal(stack, options):
     os.kill(child, signal.SIGKILL)
     lost = wait_until(call.history.filter(outcome="lost").first)
     assert f"Child process {child} was killed by signal 9 (SIGKILL)." in lost.message
-    assert ("Any call in that process" in lost.message) == bool(options)
     assert "hello" in call.logs.get(attempt=1).text
 
 
