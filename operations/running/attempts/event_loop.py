@@ -85,6 +85,11 @@ def is_current() -> bool:
     return _shared is not None and _shared.thread.ident == threading.get_ident()
 
 
+def is_blocked() -> bool:
+    """Whether one task has kept the loop to itself for ``BLOCKED_AFTER``, and still does."""
+    return _shared is not None and _shared.is_blocked
+
+
 def submit(function: Callable[[], T]) -> Future[T]:
     """Queue a function on the thread of the calling coroutine's attempt, without ``await``."""
     future: Future[T] = AsyncToSync.executors.current.submit(
@@ -155,7 +160,7 @@ def _keep_executors_apart(loop: Any) -> None:
 
 class _Loop:
     def __init__(self) -> None:
-        self.loop = asyncio.new_event_loop()
+        self.loop, self.is_blocked = asyncio.new_event_loop(), False
         self.loop.set_default_executor(_Helpers(HELPER_THREADS, "event-loop-helper"))
         _keep_executors_apart(self.loop)
         self.thread = _start(self._run, "event-loop")
@@ -180,7 +185,9 @@ class _Loop:
                 # Report only a task that is seen twice in a row. Otherwise the loop is merely busy.
                 if task is not None and task is suspect:
                     self._report(task)
+                    self.is_blocked = True
                     answered.wait()
+                    self.is_blocked = False
                 suspect = task
 
     def _report(self, task: asyncio.Task[Any]) -> None:

@@ -23,6 +23,7 @@ from operations.celery.pulling.threads.connection_pool import Pool
 from operations.celery.pulling.threads.watchdog import Watchdog
 from operations.celery.pulling.turn import TURN
 from operations.observability import logs, process_counts, traces
+from operations.running.attempts import event_loop
 from operations.running.attempts.executor import Executor
 from operations.store.database.swapping import as_default
 
@@ -84,9 +85,14 @@ class Threads:
         self._watchdog.give_up_turn(name, ending, reason)
 
     def _stop_if_stuck(self, stuck: int, has_stored_endings: bool) -> None:
-        """Stop the worker once half of its threads are stuck, and exit without waiting for them."""
-        if 2 * stuck >= self._size and not _is_stopping():
-            log.error("worker_giving_up", extra={"reason": "Half of its threads are stuck."})
+        """Stop a worker whose stuck threads hold up its work, and exit without waiting for them."""
+        reason = ""
+        if 2 * stuck >= self._size:
+            reason = "Half of its threads are stuck."
+        elif event_loop.is_blocked():  # every other coroutine would run into its time limit
+            reason = "A thread is stuck, and the event loop is blocked."
+        if reason and not _is_stopping():
+            log.error("worker_giving_up", extra={"reason": reason})
             state.should_stop = self._exit_code = 1
         if _is_stopping() and has_stored_endings and len(snapshot(state.active_requests)) <= stuck:
             self._exit()

@@ -83,9 +83,13 @@ def test_fifty_jobs_share_a_loop_and_a_client_and_nothing_else(stack, service):
         str(job.get().pk) for job, is_refused in jobs if not is_refused
     }
 
-    blocker = run("coroutines.blocks")
-    assert DeadLetter.objects.get(operation_id=blocker.pk).category == "timeout"
-    # On a busy machine, other handlers may be reported too.
+
+def test_a_worker_ends_once_a_handler_blocks_its_loop_past_the_time_limit(stack):
+    """Otherwise every later coroutine would time out, and become a dead letter."""
+    worker = start(stack, "--threads", "8", **PROJECT)
+    blocker = store("coroutines.blocks")
+    wait_until(lambda: not worker.is_running)
+    assert "the event loop is blocked" in worker.output()
     reports = [line for line in worker.output().splitlines() if "event_loop_blocked" in line]
-    assert any(str(blocker.pk) in line and "blocks_the_loop" in line for line in reports)
-    assert run("coroutines.steps", url=service.url).state == "done"
+    assert any(str(blocker.get().pk) in line and "blocks_the_loop" in line for line in reports)
+    assert (blocker.get().state, blocker.get().attempts) == ("pending", 1)
