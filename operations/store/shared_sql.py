@@ -176,8 +176,9 @@ def last_to_run(resource: str) -> str:
     """Return SQL for the ``seq`` of the last call that has run to its end behind a dead call.
 
     Only calls with ``on_dead="block"`` count, since others say nothing about the order. The value
-    is NULL if there is no such call. ``ORDER BY`` with ``LIMIT`` keeps the planner on the indexes;
-    with ``EXISTS`` it may read the whole table.
+    is NULL if there is no such call. The query reads the resource's other calls that have ended
+    since. ``ORDER BY`` with ``LIMIT`` keeps the planner on the indexes; with ``EXISTS`` it may read
+    the whole table.
 
     :param resource: SQL for the name of the resource
     """

@@ -37,7 +37,7 @@ _MANY = """
 INSERT INTO operations_operation
     (id, owner_id, kind, payload, payload_revision, resource, state, claimed_by, not_before,
      due_at, sent_at, finished_at, error, effects_began, attempts, losses, bugs, deferrals,
-     request_id, traceparent, created_at, version)
+     request_id, traceparent, created_at, version, epoch)
 SELECT CASE WHEN %(state)s = 'cancelled'
         THEN overlay(gen_random_uuid()::text PLACING '00000000' FROM 1)::uuid
         ELSE gen_random_uuid() END,
@@ -45,7 +45,7 @@ SELECT CASE WHEN %(state)s = 'cancelled'
     CASE WHEN %(state)s = 'pending' THEN now() END, CASE WHEN %(sent)s THEN now() END,
     CASE %(state)s WHEN 'dead' THEN now() WHEN 'cancelled' THEN now() - interval '1 year' END,
     CASE WHEN %(state)s = 'dead' THEN '{}'::jsonb END,
-    false, 0, 0, 0, 0, '', '', now(), 1
+    false, 0, 0, 0, 0, '', '', now(), 1, CASE WHEN %(state)s = 'dead' THEN 1 END
 FROM generate_series(1, %(count)s)
 """
 

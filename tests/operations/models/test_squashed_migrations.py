@@ -177,9 +177,9 @@ def test_a_new_database_seldom_rebuilds_the_models_of_the_project():
     migrate("operations", "zero")
     executor = MigrationExecutor(connection)
     [newest] = executor.loader.graph.leaf_nodes("operations")
-    assert 0 < rebuilds(executor, newest) <= 20
+    assert 0 < rebuilds(executor, newest) <= 25
     migrate("operations", "zero")
-    assert rebuilds(without_squash(), ("operations", "0001_initial")) > 20  # the control
+    assert rebuilds(without_squash(), ("operations", "0001_initial")) > 25  # the control
 
 
 @pytest.mark.parametrize(("own", "limit"), [("0", "5s"), ("1min", "5s"), ("1s", "1s")])

@@ -100,11 +100,11 @@ def test_a_claim_does_not_read_what_runs(resource: str, analyzed: bool) -> None:
 def test_a_claim_does_not_read_dead_operations(
     kind: str, before: bool, claimed: bool, analyzed: bool
 ) -> None:
-    """However many operations of its resource are dead, accepted before or after it."""
+    """However many operations of its kind and resource have died, before or after it."""
     resource = secrets.token_hex(4)  # rows that another test rolled back are still in the index
     if before:
-        backlog(BACKLOG, user=owner(), resource=resource, state="dead", analyze=analyzed)
+        backlog(BACKLOG, kind, user=owner(), resource=resource, state="dead", analyze=analyzed)
     id = accept(kind, publish=False, on=resource)
     if not before:
-        backlog(BACKLOG, user=owner(), resource=resource, state="dead", analyze=analyzed)
+        backlog(BACKLOG, kind, user=owner(), resource=resource, state="dead", analyze=analyzed)
     assert pages_of_a_claim(id, kind, claimed=claimed) < PAGES
