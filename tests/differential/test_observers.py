@@ -47,8 +47,8 @@ is_cancelled_in_queue   REVOKED  REVOKED  REVOKED  cancelled  cancelled  -      
 COLUMNS, *LINES = map(str.split, TABLE.strip().splitlines())
 EXPECTED = {name: dict(zip(COLUMNS, cells, strict=True)) for name, *cells in LINES}
 WITHOUT_BACKEND = {
-    # Plain Celery fails this one only as it writes to a backend.
-    "returns_no_json": EXPECTED["returns"] | {"plain": "FAILURE"},
+    # Plain Celery fails this one only as it writes to a backend. ``get()`` raises on both sides.
+    "returns_no_json": EXPECTED["returns"] | {"plain": "FAILURE", "result": "FAILURE"},
     "has_an_inner_retry": EXPECTED["has_an_inner_retry"] | {"result": "FAILURE"},
     "is_async": EXPECTED["is_async"] | {"result": "FAILURE"},
     "replacement_breaks_off": EXPECTED["replacement_breaks_off"] | {"result": "PENDING"},

@@ -4,6 +4,8 @@ import ssl
 from typing import Any
 from urllib.parse import parse_qsl, urlencode, urlsplit
 
+from kombu.transport import TRANSPORT_ALIASES
+
 from sekali.conf import Conf
 from sekali.redis_urls import completed, uses_tls
 
@@ -36,8 +38,14 @@ def of_broker(conf: Conf, prefix: str = PREFIX) -> dict[str, Any]:
 
 
 def _rabbitmq(conf: Conf) -> dict[str, Any]:
-    # Require a valid certificate, since kombu accepts any by default.
-    tls = {"cert_reqs": ssl.CERT_REQUIRED, "ca_certs": conf.BROKER_CA_CERTS or None}
+    # Require a valid certificate for the host's name, since kombu accepts any by default.
+    tls = {
+        "cert_reqs": ssl.CERT_REQUIRED,
+        "ca_certs": conf.BROKER_CA_CERTS or None,
+        "server_hostname": None,
+    }
+    # Not ``broker_transport``, which kombu drops when it switches to another node.
+    TRANSPORT_ALIASES["amqps"] = "operations.celery.pulling.rabbitmq_tls:SSLTransport"
     return {
         "broker_url": conf.BROKER_URL,
         "broker_use_ssl": conf.BROKER_URL.startswith("amqps") and tls,

@@ -60,7 +60,6 @@ def test_the_certificate_of_the_broker_is_verified(
             wait_until(lambda: "certificate verify failed" in stranger.output(), timeout=15)
 
 
-@pytest.mark.release
 def test_each_node_has_a_certificate_for_its_own_name(
     lab: Lab, database: str, locks: ValkeyServer, cache_server: ValkeyServer
 ) -> None:
