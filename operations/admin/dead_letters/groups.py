@@ -132,11 +132,12 @@ class LetterGroupAdmin(ReadOnlyAdmin):
 
     def annotate_page(self, rows: list[Any]) -> None:
         signatures = [group.signature for group in rows]
-        trends, blocked = groups.trends(signatures), groups.blocked_operations(signatures)
+        trends = groups.trends(signatures)
+        blocked = groups.blocked_operations((signature, None) for signature in signatures)
         groups.filtered(rows)
         for group in rows:
             group.today, group.trend = sum(trends[group.pk]), _bars(trends[group.pk])
-            group.blocked = blocked[group.pk]
+            group.blocked = blocked[group.pk, None]
 
     def cause(self, group: LetterGroup) -> str:
         name = " · ".join(filter(None, (group.error_type, group.category, group.dependency)))

@@ -124,12 +124,12 @@ def trends(signatures: Iterable[str]) -> dict[str, list[int]]:
 
 
 _BLOCKED = f"""
-SELECT signature, (
+SELECT signature, kind, (
     SELECT count(*) FROM (
         SELECT own.resource, min(own.seq) AS seq FROM (
             SELECT operation_id FROM operations_deadletter
             WHERE signature = wanted.signature AND state = 'open'
-              AND kind = COALESCE(%(kind)s, kind) ORDER BY id DESC LIMIT %(sample)s
+              AND kind = COALESCE(wanted.kind, kind) ORDER BY id DESC LIMIT %(sample)s
         ) AS letter JOIN operations_operation AS own ON own.id = letter.operation_id
         WHERE own.resource <> '' AND own.seq >= COALESCE({last_to_run("own.resource")}, 0)
         GROUP BY own.resource
@@ -139,32 +139,32 @@ SELECT signature, (
           AND o.kind = ANY(%(blockable_kinds)s::text[]) LIMIT %(sample)s
     ) AS blocked
 )
-FROM unnest(%(signatures)s::text[]) AS wanted(signature)
+FROM unnest(%(signatures)s::text[], %(kinds)s::text[]) AS wanted(signature, kind)
 """
+#: The signature of a group, and the task or operation whose dead letters count, or None for all.
+Part = tuple[str, str | None]
 
 
-def blocked_operations(signatures: Iterable[str], kind: str | None = None) -> dict[str, int]:
-    """Return a lower bound for the number of calls that each group's dead letters block.
+def blocked_operations(parts: Iterable[Part]) -> dict[Part, int]:
+    """Return a lower bound for the number of calls that the dead letters of each part block.
 
-    Only the newest :data:`SAMPLE` dead letters of a group are looked at.
-
-    :param kind: look only at the dead letters of this task or operation
+    Only the newest :data:`SAMPLE` dead letters of a part are looked at.
     """
     blockable_kinds = registry.blockable()
-    wanted = list(signatures)
-    if not blockable_kinds:
+    wanted = list(parts)
+    if not (blockable_kinds and wanted):
         return dict.fromkeys(wanted, 0)
     with sql_cursor() as cursor:
         cursor.execute(
             _BLOCKED,
             {
-                "signatures": wanted,
+                "signatures": [signature for signature, _ in wanted],
+                "kinds": [kind for _, kind in wanted],
                 "blockable_kinds": blockable_kinds,
                 "sample": SAMPLE,
-                "kind": kind,
             },
         )
-        return dict(cursor.fetchall())
+        return {(signature, kind): calls for signature, kind, calls in cursor.fetchall()}
 
 
 def look_after(

@@ -97,8 +97,10 @@ def check_causes() -> Iterator[Finding]:
     notices = fetch_all(_NOTICES, {"names": deployments.spellings()})
     known = {"known": [notice["subject"] for notice in notices]}
     causes = fetch_all(_OPEN, known | {"muted": json.dumps(groups.muted())}, indexed=True)
+    blocked = groups.blocked_operations(part for cause in causes for part in _parts(cause))
     for cause in causes:
-        yield _muted(cause) if cause["is_muted"] else _finding(cause)
+        calls = max(blocked[part] for part in _parts(cause))
+        yield _muted(cause) if cause["is_muted"] else _finding(cause, calls)
 
     lasting = {notice["subject"] for notice in notices if notice["lasts"]}
     if without_letters := lasting - {cause["subject"] for cause in causes}:
@@ -126,9 +128,13 @@ def _muted(cause: Row) -> Finding:
     )
 
 
-def _blocking(cause: Row) -> str:
+def _parts(cause: Row) -> list[groups.Part]:
+    return [(signature, cause["kind"]) for signature in cause["signatures"]]
+
+
+def _blocking(cause: Row, calls: int) -> str:
     """Return a sentence on the calls that wait behind the cause's dead letters, if any do."""
-    if not (calls := max(groups.blocked_operations(cause["signatures"], cause["kind"]).values())):
+    if not calls:
         return ""
     is_exact = cause["signature"] and max(calls, cause["letters"]) < groups.SAMPLE
     return (
@@ -137,14 +143,14 @@ def _blocking(cause: Row) -> str:
     )
 
 
-def _finding(cause: Row) -> Finding:
+def _finding(cause: Row, blocked: int) -> Finding:
     signature, count = cause["signature"], cause["letters"]
     short = (signature or "")[: groups.SHORT_SIGNATURE]
     return Finding(
         f"{cause['error']} in {cause['name']} has left {'at least ' * cause['has_more']}"
         f"{count:,} dead letter{pluralize(count)}"
         + (f" (cause {short})." if signature else " with further messages.")
-        + _blocking(cause),
+        + _blocking(cause, blocked),
         "Fix the cause, then replay or discard: manage.py sekali dead-letters causes",
         "dead-letters",
         action_on_page="Fix the cause, then replay or discard.",

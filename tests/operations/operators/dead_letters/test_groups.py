@@ -65,7 +65,8 @@ def test_a_group_tells_how_many_operations_it_blocks() -> None:
         dead_letter("scripted.local", failure(FIRST), on="r")
     for on in ("r", "r", "other"):
         accept("scripted.strict", publish=False, on=on)
-    assert groups.blocked_operations([FIRST, SECOND]) == {FIRST: 2, SECOND: 0}
+    blocked = {(FIRST, None): 2, (FIRST, "another.kind"): 0, (SECOND, None): 0}
+    assert groups.blocked_operations(blocked) == blocked
 
 
 def test_the_care_for_a_group_is_logged() -> None:
