@@ -74,6 +74,7 @@ class Job:
     state: str  # scheduled, due, retrying, running or ended
     has_begun: bool = False
     is_past_max_delay: bool = False
+    was_run_now: bool = False
     #: A worker has come for it while a caller's transaction was open.
     is_closed: bool = False
 
@@ -176,7 +177,8 @@ class NextUp(RuleBasedStateMachine):
         assert id == job.id
         if kind == "m.debounced":
             job.resource, job.priority = on, priority
-            job.state = "due" if job.is_past_max_delay and not later else "scheduled"
+            is_due = job.is_past_max_delay or (job.was_run_now and job.state == "due")
+            job.state = "due" if is_due and not later else "scheduled"
         elif not later:
             job.state = "due"
 
@@ -249,7 +251,7 @@ class NextUp(RuleBasedStateMachine):
     def its_time_comes(self, number):
         job = self.pick(number, "retrying", "scheduled")
         outbox.run_now([job.id])
-        job.state = "due"
+        job.state, job.was_run_now = "due", True
 
     @precondition(lambda self: self.model.having("due", "scheduled"))
     @rule(number=NUMBER)
