@@ -68,16 +68,16 @@ def fetch(user: str) -> Snapshot:
     raise AssertionError("The last try returns or raises.")
 
 
-def order(key: str, sku: str, quantity: int) -> int:
+def order(idempotency_key: str, sku: str, quantity: int) -> int:
     """Order pieces, and return how many were delivered.
 
-    A repeated ``key`` orders nothing, and returns the first delivery.
+    A repeated key orders nothing, and returns the first delivery.
 
     :raises SupplierError: any but ``SnapshotChanging``
     """
     with within(float(settings.SUPPLIER_TIMEOUT)):
         wanted = {"sku": sku, "quantity": quantity}
-        return read_delivery(_request("PUT", f"orders/{_segment(key)}", json=wanted))
+        return read_delivery(_request("PUT", f"orders/{_segment(idempotency_key)}", json=wanted))
 
 
 def _fetch(user: str) -> Snapshot:
