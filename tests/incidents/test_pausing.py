@@ -48,8 +48,10 @@ def test_a_queue_is_paused_and_resumes_at_a_rate_after_a_restart(shop, page):
     worker.stop()
     shop.worker(_MAILER)
     shop.do(
-        "from django.db.models.functions import Now\nfrom operations.models import KindControl\n"
-        "KindControl.objects.filter(paused=True).update(paused_until=Now())"
+        "from django.db.models.functions import Now\n"
+        "from operations.models import KindControl, Pause\n"
+        "for model in Pause, KindControl:\n"
+        "    model.objects.exclude(paused_until=None).update(paused_until=Now())"
     )
     count(shop, 6, "send_invoice", "done")
     count(shop, 1, "build_report", "done")

@@ -10,8 +10,6 @@ import django
 
 django.setup()
 
-from operations.store.claiming import next_up  # noqa: E402
-from operations.store.ending import settlement  # noqa: E402
 from tests.model import roles, stories  # noqa: E402
 from tests.model.machine import Machine, Violation  # noqa: E402
 from tests.model.world import World  # noqa: E402
@@ -31,6 +29,9 @@ for name in sys.argv[1:]:
         violations[name] = str(violation)
     machine.close()
 if sum(":" in name for name in sys.argv) > 2:
+    from operations.store.claiming import next_up
+    from operations.store.ending import settlement
+
     for module, names in ((next_up, "CLAIM CLAIM_NEW"), (settlement, "SETTLE SETTLE_SHORT")):
         for name in names.split():
             if getattr(module, name) not in world.statements:

@@ -12,6 +12,16 @@ from tests.upgrade.releases import COMMITS, check_out
 pytestmark = pytest.mark.slow
 
 STORIES = [name for name in vars(stories) if not name.startswith("_")]
+#: Texts in the model's source, and how a program for 0.6.0 writes them.
+IN_0_6 = {
+    "tests.model": "model_for_0_6",
+    "operations.store import": "operations import",
+    "operations.store.waiting": "operations.states",
+    "operations.store.": "operations.",
+    "operations.running.": "operations.",
+    "operations.definitions": "operations.kinds",
+    ', sekali={"rerun_lost": True}': "",
+}
 
 
 @pytest.fixture
@@ -20,7 +30,11 @@ def violations(lab, postgres, broker, migrated_template, tmp_path):
     database = postgres.create("model", migrated_template)
     env = {"DJANGO_SETTINGS_MODULE": "tests.model.settings", "REDIS_URL": broker.url}
     project = HostProject(lab, sys.executable, tmp_path, database, PYTHONPATH=str(TREE), **env)
-    return lambda *names: json.loads(project.run("-m", "tests.model", *names).splitlines()[-1])
+
+    def run(*names, model="tests.model"):
+        return json.loads(project.run("-m", model, *names).splitlines()[-1])
+
+    return run
 
 
 def require_none(found):
@@ -44,7 +58,14 @@ def test_release_0_6_breaks_each_rule(violations, tmp_path, tmp_path_factory):
     release = check_out(COMMITS["0.6.0"], tmp_path_factory)
     for package in ("operations", "locks", "sekali"):
         (tmp_path / package).symlink_to(release / package)
-    assert {name: text.partition(":")[0] for name, text in violations(*STORIES).items()} == {
+    (model := tmp_path / IN_0_6["tests.model"]).mkdir()
+    for file in (TREE / "tests" / "model").glob("*.py"):
+        source = file.read_text()
+        for new, old in IN_0_6.items():
+            source = source.replace(new, old)
+        (model / file.name).write_text(source)
+    found = violations(*STORIES, model=model.name)
+    assert {name: text.partition(":")[0] for name, text in found.items()} == {
         "the_only_worker_with_the_task_is_off": "waiting kills nothing",
         "a_busy_worker_holds_each_message": "waiting kills nothing",
         "a_worker_cannot_reach_the_database": "the backlog stays in its queue",
@@ -56,4 +77,5 @@ def test_release_0_6_breaks_each_rule(violations, tmp_path, tmp_path_factory):
         "claims_stall_again_and_again": "a live worker keeps its claims",
         "a_polling_task_loses_three_workers": "waiting kills nothing",
         "a_chord_ends_in_an_outage_and_its_worker_dies": "a body runs once",
+        "a_worker_dies_between_a_body_and_its_marker": "a body runs once",
     }
