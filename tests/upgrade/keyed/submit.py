@@ -19,7 +19,11 @@ from django.test import Client
 from django.urls import path
 
 from operations.api import idempotent
-from operations.api.keyed import forms
+
+try:
+    from operations.http.idempotency import forms
+except ImportError:  # an earlier release
+    from operations.api.keyed import forms
 
 forms.REPLAY_FOR = timedelta(hours=1)  # the next process needs some seconds to start
 
