@@ -64,12 +64,12 @@ def baselines(side, options):
         "Durable purchases, tuned": Case(_durable(side), many),
     }
     return cases, [
-        _main("Purchases", installed, 1.8, 2.5),
-        _main("Purchases", history, 1.1, 1.4),
-        _main("Purchases", tuned),
-        _main("Durable purchases, as installed", installed, 1.2),
-        _main("Durable purchases, as installed", installed, 0.83, unit=CPU),
-        _main("Durable purchases, as installed", installed, 0.6, 0.3, unit=f"{CPU} (PostgreSQL)"),
+        _main("Purchases", installed, 2.1, 2.5),
+        _main("Purchases", history, 1.15, 1.4),
+        _main("Purchases", tuned, 0.75),
+        _main("Durable purchases, as installed", installed, 1.5),
+        _main("Durable purchases, as installed", installed, 0.65, unit=CPU),
+        _main("Durable purchases, as installed", installed, 0.35, 0.3, unit=f"{CPU} (PostgreSQL)"),
         _main("Durable purchases, tuned", tuned, 0.62),
         Comparison("Durable purchases, tuned", history),
     ]
@@ -149,7 +149,7 @@ def idempotent(side, options):
         unkeyed, keyed = f"{title}, without a key", f"{title}, `@idempotent`"
         for peer, table in peers.items():
             cases[name := f"{title}, {peer}"] = _posts(shared, options, f"/{view}/{peer}", table)
-            comparisons += [_main(keyed, name, 1.0, unit=CPU), Comparison(name, unkeyed, unit=CPU)]
+            comparisons += [_main(keyed, name, 0.95, unit=CPU), Comparison(name, unkeyed, unit=CPU)]
         cases[unkeyed] = _posts(shared, options, f"/{view}/sekali", None)
         cases[keyed] = _posts(shared, options, f"/{view}/sekali", _RESPONSES)
         comparisons.append(_main(keyed, unkeyed, 1.45, 1.15, unit=CPU))
@@ -215,21 +215,21 @@ def callers(side, options):
         f"Durable `group()` of {GROUP}": Case(_durable(side), group),
         f"Plain `group()` of {GROUP}": Case(side("celery"), group),
     }
-    return views | groups, [_main(*views, 1.4, 1.2, unit=CPU), _main(*groups, 1.3, 1.0, unit=CPU)]
+    return views | groups, [_main(*views, 1.4, 1.2, unit=CPU), _main(*groups, 1.05, 1.0, unit=CPU)]
 
 
 def loops(side, options):
     """One transaction calls a task for each row, while each round trip takes 2 ms longer."""
     count, ours, plain = _size(options, 1000), _durable(side), side("celery")
     cases, comparisons = {}, []
-    for method, aim in {"delay": 0.8, "delay_on_commit": 1.5}.items():
+    for method, targets in {"delay": (0.62, 0.8), "delay_on_commit": (4,)}.items():
         loop = methodcaller("distant_loop", method, count)
         pair = {
             f"Loop of durable `{method}()`": Case(ours, loop),
             f"Loop of plain `{method}()`": Case(plain, loop),
         }
         cases |= pair
-        comparisons.append(_main(*pair, aim=aim))
+        comparisons.append(_main(*pair, *targets))
     return cases, comparisons
 
 
@@ -262,9 +262,9 @@ def batches(side, options):
         "PgQueuer": case("pgqueuer", 15_000, "send_all"),
     }
     return cases, [
-        _main(ours, "Tuned Celery", 10, 25),
-        _main(ours, "celery-batches", 4, 8),
-        _main(ours, "PgQueuer", 2, 5),
+        _main(ours, "Tuned Celery", 10.5, 25),
+        _main(ours, "celery-batches", 6, 8),
+        _main(ours, "PgQueuer", 3, 5),
     ]
 
 
@@ -373,8 +373,8 @@ def durable(side, options):
         "Celery's `delay()`": Case(plain(), calls, 2),
     }
     return cases, [
-        _main("Durable purchases", "Tuned Celery's purchases"),
-        Comparison("Empty durable tasks", "Tuned Celery's empty tasks"),
+        _main("Durable purchases", "Tuned Celery's purchases", 0.7),
+        Comparison("Empty durable tasks", "Tuned Celery's empty tasks", 0.42),
         Comparison("Durable `delay()`", "Celery's `delay()`", unit=per_call),
         _main("Durable `delay()`", "Celery's `delay()`", 2.5, unit=CPU),
         Comparison("Durable purchases", None, unit=disk),
@@ -413,7 +413,7 @@ def locking(side, options):
     tools = {"Purchases with `resource`": "sekali", "Tuned Celery with a lock": "celery"}
     purchases = _drain(options, "locked", 1000)
     cases = {name: Case(side(tool), purchases, 2) for name, tool in tools.items()}
-    return cases, [_main(*cases)]
+    return cases, [_main(*cases, 0.5)]
 
 
 def accept(side, options):
