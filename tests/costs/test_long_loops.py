@@ -58,6 +58,8 @@ def test_the_bytes_that_each_call_keeps(app, echo, broker, monkeypatch, way, mos
 @pytest.mark.parametrize(("way", "inserts"), [("delay", 401), ("delay_on_commit", 1)])
 def test_packing_adds_no_statement(echo, monkeypatch, way, inserts):
     monkeypatch.setattr(after_commit, "_EACH", 3600)  # so the loop counts as slow on any machine
+    with transaction.atomic():
+        echo.delay(0)  # a process looks for the procedure once
     with CaptureQueriesContext(connection) as queries, transaction.atomic():
         for row in range(401):
             getattr(echo, way)(row)
