@@ -97,10 +97,11 @@ def check_causes() -> Iterator[Finding]:
     notices = fetch_all(_NOTICES, {"names": deployments.spellings()})
     known = {"known": [notice["subject"] for notice in notices]}
     causes = fetch_all(_OPEN, known | {"muted": json.dumps(groups.muted())}, indexed=True)
-    blocked = groups.blocked_operations(part for cause in causes for part in _parts(cause))
+    blocked = groups.blocked_operations(
+        part for cause in causes if not cause["is_muted"] for part in _parts(cause)
+    )
     for cause in causes:
-        calls = max(blocked[part] for part in _parts(cause))
-        yield _muted(cause) if cause["is_muted"] else _finding(cause, calls)
+        yield _muted(cause) if cause["is_muted"] else _finding(cause, blocked)
 
     lasting = {notice["subject"] for notice in notices if notice["lasts"]}
     if without_letters := lasting - {cause["subject"] for cause in causes}:
@@ -132,9 +133,9 @@ def _parts(cause: Row) -> list[groups.Part]:
     return [(signature, cause["kind"]) for signature in cause["signatures"]]
 
 
-def _blocking(cause: Row, calls: int) -> str:
+def _blocking(cause: Row, blocked: dict[groups.Part, int]) -> str:
     """Return a sentence on the calls that wait behind the cause's dead letters, if any do."""
-    if not calls:
+    if not (calls := max(blocked[part] for part in _parts(cause))):
         return ""
     is_exact = cause["signature"] and max(calls, cause["letters"]) < groups.SAMPLE
     return (
@@ -143,7 +144,7 @@ def _blocking(cause: Row, calls: int) -> str:
     )
 
 
-def _finding(cause: Row, blocked: int) -> Finding:
+def _finding(cause: Row, blocked: dict[groups.Part, int]) -> Finding:
     signature, count = cause["signature"], cause["letters"]
     short = (signature or "")[: groups.SHORT_SIGNATURE]
     return Finding(
