@@ -246,7 +246,6 @@ def _start(
         reason,
         pace=pace,
         at_once=at_once,
-        limits=LIMITS,
         counted=counted,
         skip_surprises=skips,
     )

@@ -5,19 +5,18 @@ letters, even if there is only one. It takes effect after ``SEKALI_UNDO_TIME`` s
 cancelling it before then undoes the decision. Every change is recorded in the audit log.
 """
 
-import time
 from dataclasses import asdict, dataclass, replace
 from datetime import timedelta
 from typing import Any
 
 from django.db import IntegrityError, transaction
-from django.db.models import CharField, F, Q
-from django.db.models.functions import Cast, Now
+from django.db.models import F
+from django.db.models.functions import Now
 
-from operations.formats.choices import LetterState, RunAction, RunState, State
+from operations.formats.choices import LetterState, RunAction, RunState
 from operations.models import ReplayRun, ReplayRunKey
 from operations.models.run_state_field import stored_state
-from operations.operators.bulk_actions import call_filter, holds, pause_causes, plan, stored
+from operations.operators.bulk_actions import holds, pause_causes, plan, stored
 from operations.operators.bulk_actions.actions import ACTIONS, Action, Cancel
 from operations.operators.bulk_actions.call_filter import Limits
 from operations.operators.bulk_actions.query import Filter, Item, Selection
@@ -32,8 +31,6 @@ MIN_RATE, MAX_RATE = 0.01, 1_000.0
 LARGEST_CANARY = 10_000
 #: How often ``start()`` tries if an identical bulk action starts or ends at the same moment.
 TRIES = 5
-#: How many calls ``_close_unique_calls()`` updates with one statement.
-CLOSED_AT_ONCE = 1_000
 
 
 @dataclass(frozen=True)
@@ -78,7 +75,6 @@ def start(
     pace: Pace | None = None,
     at_once: bool = False,
     idempotency_key: str = "",
-    limits: Limits | None = None,
     **options: Any,
 ) -> tuple[ReplayRun, bool]:
     """Start a bulk action on what matches now, or return an identical one that is active.
@@ -91,7 +87,6 @@ def start(
     :param pace: by default ``Pace()``
     :param at_once: leave no time to undo the bulk action
     :param idempotency_key: the same key of the same author starts only one bulk action
-    :param limits: for a cancel, the limits of :func:`_close_unique_calls`
     :param options: those of :class:`Selection`
     :returns: the bulk action, and whether it is new
     :raises ValueError: the reason is missing, the filter does not fit, or no call matches it
@@ -114,12 +109,9 @@ def start(
     columns |= asdict(pace or Pace()) | {"starts_at": Now() + delay, "digest": _digest(planned)}
     for _ in range(TRIES):
         try:
-            run, is_new = _start_once(planned, columns, items, author, reason, idempotency_key)
+            return _start_once(planned, columns, items, author, reason, idempotency_key)
         except IntegrityError:
             continue  # somebody has just started an identical bulk action, or used the key
-        if isinstance(planned, Cancel):
-            _close_unique_calls(run, planned, limits or Limits())
-        return run, is_new
     raise WrongState("An identical run was starting or ending at the same time. Try again.")
 
 
@@ -185,27 +177,6 @@ def takes_later_letters(run: ReplayRun, limit: int | None = None) -> bool:
     A discard never takes more dead letters, because there would be no time to undo that.
     """
     return run.action == RunAction.REPLAY and not (limit or stored.is_paused_by_person(run))
-
-
-def _close_unique_calls(run: ReplayRun, action: Cancel, limits: Limits) -> None:
-    """Keep new calls from merging into ``unique`` calls that are about to be cancelled.
-
-    A merged call would be lost with the cancelled one. This runs after the bulk action is stored,
-    so that no number of unique calls can prevent a cancel.
-    """
-    can_be_joined = Q(state=State.PENDING, unique_key__isnull=False)
-    found = plan.scan(action, limits, can_be_joined, action.existed_at(run.created_at))
-    ids = [item.id for item in found.items if item.is_waiting]
-    deadline = time.monotonic() + limits.seconds
-    while ids and time.monotonic() < deadline:
-        rows = call_filter.with_ids(ids[:CLOSED_AT_ONCE]).filter(can_be_joined)
-        del ids[:CLOSED_AT_ONCE]
-        with transaction.atomic():
-            # Skip locked rows. A caller that has debounced a call may hold its row for a whole
-            # transaction.
-            free = rows.select_for_update(skip_locked=True, no_key=True)
-            locked = call_filter.with_ids(list(free.values_list("pk", flat=True)))
-            locked.update(unique_key=Cast("pk", CharField()))
 
 
 def find_finished_cancel(selection: Selection) -> ReplayRun | None:

@@ -205,6 +205,17 @@ WITH admitted AS (
 #: If any of these parameters is set, the quicker variants of ``ACCEPT`` cannot be used.
 _OPTIONS = ("at", "delay", "deadline", "lifetime", "debounce", "unique_key", "canvas")
 
+#: Whether an active bulk cancel may select the waiting call ``o``. A call that merged into ``o``
+#: would be cancelled too. Until the bulk cancel has collected its items, any older call of its
+#: tasks and operations counts.
+_AWAITS_CANCEL = """EXISTS (
+    SELECT FROM operations_replayrun AS run
+    WHERE rtrim(run.state, '+') IN ('running', 'paused') AND run.action = 'cancel'
+      AND run.created_at >= o.created_at AND CASE WHEN run.collected
+        THEN (SELECT true FROM operations_replayitem WHERE run_id = run.id AND letter = -o.seq)
+        ELSE COALESCE(run.selection -> 'kinds' ? o.kind, true) END
+)"""
+
 
 def _merging(fits: str, merge: str) -> str:
     """Return a statement that merges a call, or else tries the lock of its ``unique`` value.
@@ -215,9 +226,10 @@ def _merging(fits: str, merge: str) -> str:
     :param fits: whether the call may merge with the waiting call ``o``
     :param merge: a statement that merges with rows of ``same``
     """
+    columns = f"id, seq, xmin, unique_key, ({fits} AND NOT {_AWAITS_CANCEL}) IS TRUE AS fits"
     return f"""
 WITH same AS MATERIALIZED (
-    {unique_values.calls_with(_VALUE, f"id, seq, xmin, unique_key, ({fits}) IS TRUE AS fits")}
+    {unique_values.calls_with(_VALUE, columns)}
 ), merged AS ({merge})
 SELECT merged.*, search.*, {unique_values.TRANSACTION_COLUMNS},
     current_setting('transaction_isolation') = 'read committed' AS sees_commits,

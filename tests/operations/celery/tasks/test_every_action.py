@@ -7,6 +7,7 @@ from html import unescape
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import transaction
 from django.db.models.functions import Now
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -15,7 +16,7 @@ from operations import Refused, testing
 from operations.admin import bulk_pages
 from operations.celery.calls.message import Message
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
-from operations.operators.bulk_actions import call_filter, runs
+from operations.operators.bulk_actions import call_filter, progress, runs
 from operations.operators.bulk_actions.call_filter import Limits
 from operations.store.controls import kind_controls
 from tests.operations.admin.call_pages import LIST, confirmation, found, hidden_fields
@@ -35,6 +36,7 @@ from tests.operations.celery.tasks.bulk_runs import (
 )
 from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import CARE, LETTERS, RUNS, read
+from tests.operations.running.attempts.running import elsewhere
 
 __all__ = ["chief", "deliver", "down", "export", "ran", "staff", "task"]
 
@@ -195,24 +197,50 @@ def test_a_refused_call_runs_again_without_keep_arguments(task, ran):
     assert (finish().succeeded, ran, states()) == (1, [7, 7], ["failed", "done"])
 
 
-@pytest.mark.parametrize("how", ["command", "page", "without the guard"])
-def test_a_unique_call_that_is_made_after_a_cancel_runs(task, ran, chief, monkeypatch, how):
-    @task("reindex", {"unique": "{product}"})
+@pytest.mark.parametrize("options", [{}, {"debounce": 90}], ids=["unique", "debounce"])
+@pytest.mark.parametrize("how", ["command", "page", "page that stops early", "locked row"])
+def test_a_unique_call_that_is_made_after_a_cancel_runs(
+    task, ran, chief, monkeypatch, how, options
+):
+    @task("reindex", {"unique": "{product}", **options})
     def reindex(product):
         ran.append(product)
 
-    if how == "without the guard":
-        monkeypatch.setattr(runs, "_close_unique_calls", lambda *_: None)
-    reindex.delay(1), reindex.delay(2)
-    if how == "page":
-        url = f"{LIST}bulk/?action=cancel&where=product%3D1"
-        chief.post(url, CARE | hidden_fields(chief, url))
+    def cancel():
+        command("calls", "bulk-cancel", "shop.*", "--no-wait", "--reason=r")
+
+    reindex.delay(1), reindex.delay(2), reindex.delay(3)
+    if how == "command":
+        cancel()
+    elif how == "locked row":
+        with transaction.atomic():
+            list(Operation.objects.select_for_update(no_key=True))
+            elsewhere(cancel)
     else:
-        command("calls", "bulk-cancel", "shop.*", "--where=product=1", "--no-wait", "--reason=r")
-    reindex.delay(1), reindex.delay(1), reindex.delay(2)
-    assert finish().succeeded == 1
-    testing.drain()
-    assert sorted(ran) == ([2] if how == "without the guard" else [1, 2])
+        if how == "page that stops early":
+            monkeypatch.setattr(bulk_pages, "LIMITS", Limits(rows=1))
+        monkeypatch.setattr(bulk_pages, "CANCEL_TIME", 0)
+        url = f"{LIST}bulk/?action=cancel"
+        chief.post(url, CARE | hidden_fields(chief, url))
+    for product in (1, 1, 2, 3):
+        reindex.delay(product)
+    assert finish().succeeded == 3
+    testing.drain(skip_waits=True)
+    assert sorted(ran) == [1, 2, 3]
+
+
+def test_unique_calls_that_a_cancel_leaves_still_merge(task):
+    reindex, other = (task(name, {"unique": "{key}"})(lambda key: key) for name in "ab")
+    selected, left, of_other_task = reindex.delay(1), reindex.delay(2), other.delay(1)
+    command("calls", "bulk-cancel", reindex.name, "--where=key=1", "--no-wait", "--reason=r")
+    assert other.delay(1).id == of_other_task.id
+    run = ReplayRun.objects.get()
+    ReplayRun.objects.update(starts_at=Now() + timedelta(hours=1))
+    progress.advance_run(run.pk, run.action)
+    assert ReplayRun.objects.get().collected
+    assert reindex.delay(2).id == left.id
+    runs.cancel(run.pk, ADA)
+    assert reindex.delay(1).id == selected.id
 
 
 @pytest.mark.in_ci("page", "command")
