@@ -269,7 +269,7 @@ def batches(side, options):
 
 
 def waiting(side, options):
-    """Two processes with 50 jobs each. The ideal is 200 jobs a second."""
+    """Each tool runs 100 jobs at once. The ideal is 200 jobs a second."""
     calls = methodcaller("drain_calls", _size(options, 1000), 0.5)
 
     def celery(pool):
@@ -297,8 +297,8 @@ def waiting(side, options):
         _main(stepless, threads, 1.3, 1.0, unit=CPU),
         _main(ours, threads, 1.8, 1.4, unit=CPU),
         Comparison(ours, threads, 0.85, 1.0),
-        Comparison(ours, threads, 1.6, 1.2, unit="MiB"),
-        Comparison(ours, None, 30, 12, unit="connections"),
+        Comparison(ours, threads, 0.65, unit="MiB"),
+        Comparison(ours, None, 14, 12, unit="connections"),
         Comparison(stepless, threads),
         Comparison(ours, dbos, 1.0, 1.5),
         *(Comparison(ours, name) for name in others),
@@ -320,8 +320,8 @@ def in_flight(side, options):
     ours = side("sekali", workers=_threads(options, threads), BENCH_LONG_CALLS="1")
     return {name: Case(ours, measure, 1)}, [
         Comparison(name, None, 2 * threads, unit="calls at once"),
-        Comparison(name, None, 600, 300, unit="MiB"),
-        Comparison(name, None, 30, unit="connections"),
+        Comparison(name, None, 350, 300, unit="MiB"),
+        Comparison(name, None, 15, unit="connections"),
         Comparison(name, None, 0, unit="lost claims"),
     ]
 
@@ -339,11 +339,11 @@ def drain(side, options):
         **{name: Case(side(tool), purchases, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        _main("Purchases, events off", "Tuned Celery, events off"),
-        _main("Purchases, events on", "Tuned Celery, events on"),
-        _main("Purchases, events off", "Dramatiq"),
+        _main("Purchases, events off", "Tuned Celery, events off", 0.75),
+        _main("Purchases, events on", "Tuned Celery, events on", 0.75),
+        _main("Purchases, events off", "Dramatiq", 0.55),
         Comparison("Purchases on threads, events on", "Tuned Celery, events on"),
-        Comparison("Purchases, events off", "Tuned Celery, events off", 1.3, 1.1, unit="MiB"),
+        Comparison("Purchases, events off", "Tuned Celery, events off", 0.85, unit="MiB"),
         *(Comparison("Purchases, events off", name, 1.2, 2) for name in _IN_POSTGRES),
     ]
 
@@ -388,7 +388,7 @@ def on_rabbitmq(side, options):
         ours, celery = f"Purchases on RabbitMQ, events {events}", f"Tuned Celery, events {events}"
         cases[ours] = Case(side("sekali", **env), purchases, 2)
         cases[celery] = Case(side("celery", **env), purchases, 2)
-        comparisons.append(_main(ours, celery))
+        comparisons.append(_main(ours, celery, 0.65))
     return cases, comparisons
 
 
@@ -402,9 +402,9 @@ def no_op(side, options):
         **{name: Case(side(tool), jobs, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        _main("Empty jobs", "Tuned Celery"),
-        _main("Empty jobs", "Dramatiq"),
-        _main(busy, "Empty jobs"),
+        _main("Empty jobs", "Tuned Celery", 0.55),
+        _main("Empty jobs", "Dramatiq", 0.5),
+        _main(busy, "Empty jobs", 0.7),
         *(Comparison("Empty jobs", name, 1.2, 2) for name in _IN_POSTGRES),
     ]
 
@@ -510,7 +510,7 @@ def enqueue(side, options):
     return cases, [
         Comparison("`enqueue`, no backlog", "Procrastinate, no backlog", 0.7, 1.0),
         Comparison("`enqueue`, with a backlog", "Procrastinate, with a backlog", 0.7, 1.0),
-        Comparison(f"`enqueue_many` of {many:,}", "Loop of `delay()`", 10),
+        Comparison(f"`enqueue_many` of {many:,}", "Loop of `delay()`", 20),
     ]
 
 
@@ -557,7 +557,7 @@ def steps(side, options):
         plain: Case(side("sekali"), partial(fan_out, "enqueue_many", "noop", children), 1),
     }
     return cases, [
-        Comparison("Five steps", "DBOS", 1.0),
+        Comparison("Five steps", "DBOS", 1.7),
         Comparison(mapped, plain, 1.5, unit="seconds"),
     ]
 
@@ -652,7 +652,7 @@ def bulk(side, options):
         "A backlog of that task": Case(_durable(side), _drain(options, "noop", 2000), 1),
     }
     return cases, [
-        Comparison("Cancels", None, 2000),
+        Comparison("Cancels", None, 4000),
         Comparison("Repeats", None, 200),
         Comparison("Repeats", "A backlog of that task"),
     ]
@@ -690,7 +690,7 @@ def idle(side, options):
     }
     cases = {name: Case(one, measure) for name, one in (ours | busy | others).items()}
     return cases, [
-        *(_main(name, None, 15, 8, unit=STATEMENTS) for name in ours),
+        *(_main(name, None, 10, 8, unit=STATEMENTS) for name in ours),
         *(_main(name, None, unit=CPU) for name in ours | busy),
         *(Comparison(usual, peer, unit=unit) for unit in (STATEMENTS, CPU)),
     ]
@@ -699,7 +699,7 @@ def idle(side, options):
 def loop_memory(side, _options):
     """What one transaction keeps for each call of a long loop, at its peak."""
     ours, plain, cases, comparisons = _durable(side), side("celery"), {}, []
-    for method, targets in {"delay": (1000, 200), "delay_on_commit": (2000, 1400)}.items():
+    for method, targets in {"delay": (200,), "delay_on_commit": (1600, 1400)}.items():
         measure, name = partial(footprint.loop_memory, method), f"Memory of durable `{method}()`"
         cases[name] = Case(ours, measure, 1)
         cases[f"Memory of plain `{method}()`"] = Case(plain, measure, 1)
@@ -719,9 +719,9 @@ def worker_memory(side, _options):
         ]
     )
     return old | new, [
-        _main(*old, 1.0, 0.9, unit=footprint.WORKER_PSS),
-        _main(*old, 0.8, 0.6, unit=footprint.CHILD_USS),
-        _main(*new, 1.0, 0.8, unit=CPU),
+        _main(*old, 0.9, unit=footprint.WORKER_PSS),
+        _main(*old, 0.55, unit=footprint.CHILD_USS),
+        _main(*new, 0.6, unit=CPU),
     ]
 
 
