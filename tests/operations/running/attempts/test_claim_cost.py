@@ -15,8 +15,9 @@ pytestmark = pytest.mark.slow
 
 #: Other rows, pending or dead. A claim must not read them.
 BACKLOG = 5_000
-#: Pages of 8 KiB that a claim may touch.
-PAGES = 80
+#: Pages of 8 KiB that a claim may touch. It needs 60 to 80, depending on how deep other tests have
+#: made the indexes. Reading the other rows takes several hundred.
+PAGES = 100
 
 
 @pytest.fixture(autouse=True)
