@@ -179,7 +179,8 @@ def test_a_new_database_seldom_rebuilds_the_models_of_the_project():
     [newest] = executor.loader.graph.leaf_nodes("operations")
     assert 0 < rebuilds(executor, newest) <= 25
     migrate("operations", "zero")
-    assert rebuilds(without_squash(), ("operations", "0001_initial")) > 25  # the control
+    first_release = ("operations", "0005_behind_dead")
+    assert rebuilds(without_squash(), first_release) > 25  # the control
 
 
 @pytest.mark.parametrize(("own", "limit"), [("0", "5s"), ("1min", "5s"), ("1s", "1s")])
