@@ -11,7 +11,6 @@ from operations.dispatch.dispatcher import Dispatcher
 
 handles = [
     send.enqueue(),
-    rest.enqueue(),
     lose.enqueue("lost", Decimal("2.50")),
     *(load.enqueue(f"load-{n}") for n in range(3)),
     *(notify.enqueue(f"notify-{n}", "post") for n in range(8)),
@@ -19,6 +18,8 @@ handles = [
 for handle in handles:
     execute(handle.id, handle.kind, process="old/1")
 Dispatcher(get_broker()).round()
+resting = rest.enqueue()  # after the round, which could end its short sleep
+execute(resting.id, resting.kind, process="old/1")
 count.enqueue("replaced", "north")
 count.enqueue("count", "north")
 notify.schedule("daily", every=timedelta(days=1), arguments={"name": "tick", "courier": "van"})
