@@ -1,6 +1,7 @@
 # `make help` lists the targets.
 
 PYTHON ?= python3
+PYTHON_VERSION := $(file < .python-version)
 BIN := .venv/bin
 LOCKS := deploy/requirements
 INSTALLED := .venv/installed
@@ -10,7 +11,7 @@ INSTALLED_PEERS := .local/peers/installed
 # The locks are complete, so pip has nothing to resolve.
 PIP_INSTALL = -m pip install -qq --disable-pip-version-check --require-hashes --no-deps \
 	$(addprefix -r ,$(filter %.txt,$^))
-COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version $(or $(1),3.11) \
+COMPILE = $(BIN)/uv pip compile --quiet --universal --python-version $(PYTHON_VERSION) \
 	--generate-hashes --custom-compile-command "make lock" $(if $(UPGRADE),--upgrade)
 
 # Processes start faster when they find compiled code.
@@ -116,10 +117,8 @@ lock: | $(BIN)/uv ## pin the dependencies of pyproject.toml; UPGRADE=1 takes the
 	$(COMPILE) -o $(LOCKS)/docs.txt -c $(LOCKS)/base.txt -c $(LOCKS)/dev.txt --group docs
 	$(COMPILE) -o $(LOCKS)/stubs.txt --no-deps --group stubs
 	$(COMPILE) -o $(LOCKS)/bench.txt -c $(LOCKS)/base.txt --group bench
-	$(BIN)/uv pip compile --quiet --python-version 3.11 --resolution lowest-direct pyproject.toml \
+	$(BIN)/uv pip compile --quiet --resolution lowest-direct pyproject.toml \
 		| $(COMPILE) -o $(LOCKS)/oldest.txt -c - pyproject.toml --extra sentry --group versions
-	echo Django | $(call COMPILE,3.14) -o $(LOCKS)/newest.txt --override - pyproject.toml \
-		--extra sentry --group versions
 
 clean: ## remove the environment, all local data and the caches
 	@test ! -x $(BIN)/python || $(BIN)/python -m deploy.local.make_down --clean
@@ -127,8 +126,8 @@ clean: ## remove the environment, all local data and the caches
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 
 $(INSTALLED): $(LOCKS)/base.txt $(LOCKS)/local.txt
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' \
-		|| { echo "Python 3.11 or later is needed: make PYTHON=/path/to/python3.11" >&2; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' \
+		|| { echo "Python 3.15 or later is needed: make PYTHON=/path/to/python3.15" >&2; exit 1; }
 	@echo "Installing Python packages into .venv (about a minute) ..."
 	@test -x $(BIN)/pip || $(PYTHON) -m venv .venv
 	@$(BIN)/python $(PIP_INSTALL) || { echo \

@@ -17,7 +17,7 @@ jobs:
     runs-on: ubuntu-24.04
     # The slow tests need Debian's packages. Without an init, killed processes would stay as zombies.
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       options: --init --shm-size 2g
     timeout-minutes: 90
     steps:
