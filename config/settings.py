@@ -309,6 +309,9 @@ SUPPLIER_URL = env.url(
 )
 SUPPLIER_TIMEOUT = env.seconds("SUPPLIER_TIMEOUT", 10, "The timeout of requests to the supplier.")
 
+# For SEKALI_NOTIFY.
+MAILERS = {"default": {"OPTIONS": {"host": "localhost"}}}
+
 # --- Flower --------------------------------------------------------------------------
 
 env.topic("Flower")

@@ -420,8 +420,6 @@ def test_a_call_that_a_full_share_holds_is_reported_after_an_hour(jobs, waits):
 
 
 @feature(HELD)
-# Django 6.1 deprecates mail without MAILERS, which Django 5.2 doesn't have.
-@pytest.mark.filterwarnings("ignore:.*(mailers|MAILERS)")
 def test_a_stalled_call_is_told_once_without_its_key(jobs, waits, settings, mailoutbox):
     settings.SEKALI_NOTIFY = ["ops@example.com"]
     row = waits.lease()

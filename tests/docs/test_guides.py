@@ -28,7 +28,7 @@ PAGES = [page for page in pages_in("guides", "topics") if page not in WITHOUT_AP
 SETTINGS = """
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "mysite"}}
 DATABASES["default"]["ATOMIC_REQUESTS"] = True
-EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
+MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
 SEKALI_RETRY_BACKOFF = [0.1, 0.1]
 CELERY_BROKER_URL = "redis://localhost:6379/0"
 """

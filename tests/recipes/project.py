@@ -40,7 +40,7 @@ DATABASES["default"] = dict(ENGINE="django.db.backends.postgresql", NAME=os.envi
 ALLOWED_HOSTS = ["testserver"]
 DEBUG = False
 MEDIA_ROOT = BASE_DIR / "media"
-EMAIL_HOST, EMAIL_PORT = "{HOST}", int(os.environ["SMTP_PORT"])
+MAILERS = dict(default=dict(OPTIONS=dict(host="{HOST}", port=int(os.environ["SMTP_PORT"]))))
 """
 
 

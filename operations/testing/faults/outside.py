@@ -92,7 +92,9 @@ class Outside:
     def _send_mail(self, send: Any, backend: Any, messages: Any) -> Any:
         if not self._run.watched():
             return send(backend, messages)
-        count, is_silent = 0, getattr(backend, "fail_silently", False)
+        # Django 6.1 warns when its own backends are asked, and keeps the value under another name.
+        is_silent = any(map(vars(backend).get, ("fail_silently", "_fail_silently")))
+        count = 0
         for each in messages:
             values = {"to": each.recipients(), "subject": str(each.subject), "body": str(each.body)}
             request = effects.of_mail(values, fails_silently=is_silent)

@@ -81,7 +81,7 @@ if "BENCH_CONSOLE" in os.environ:
     ]
     STATIC_URL = "/static/"
     SEKALI_NOTIFY = ["operator@example.com"]
-    EMAIL_BACKEND = "django.core.mail.backends.locmem.EmailBackend"
+    MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
 if pool_size := os.environ.get("BENCH_POOL"):
     _pool = {"min_size": 2, "max_size": int(pool_size)}
     DATABASES["default"] |= {"CONN_MAX_AGE": 0, "OPTIONS": {"pool": _pool}}

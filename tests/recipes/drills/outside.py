@@ -10,6 +10,7 @@ from socketserver import StreamRequestHandler, ThreadingTCPServer
 from urllib.parse import parse_qsl, urlsplit
 
 from django.conf import settings
+from django.core.mail import mailers
 
 PAGES = {
     "": {"rows": [{"sku": "pen", "name": "Pen"}], "next": "b", "total": 2},
@@ -138,8 +139,9 @@ class Smtp(StreamRequestHandler):
 def serve():
     ThreadingHTTPServer.request_queue_size = ThreadingTCPServer.request_queue_size = 64
     ThreadingTCPServer.allow_reuse_address = True
+    mailer = mailers.default
     for server in (
-        ThreadingHTTPServer((settings.EMAIL_HOST, urlsplit(settings.PROVIDER_URL).port), Web),
-        ThreadingTCPServer((settings.EMAIL_HOST, settings.EMAIL_PORT), Smtp),
+        ThreadingHTTPServer((mailer.host, urlsplit(settings.PROVIDER_URL).port), Web),
+        ThreadingTCPServer((mailer.host, mailer.port), Smtp),
     ):
         threading.Thread(target=server.serve_forever, daemon=True).start()

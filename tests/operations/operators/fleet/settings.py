@@ -4,6 +4,6 @@ from tests.operations.celery.tasks.site import settings as site
 
 SECRET_KEY, DATABASES = site.SECRET_KEY, site.DATABASES
 INSTALLED_APPS = [*site.INSTALLED_APPS, "django_celery_beat"]
-EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+MAILERS = {"default": {"BACKEND": "django.core.mail.backends.console.EmailBackend"}}
 SEKALI_NOTIFY = ["ops@example.com"]
 SEKALI_ADMIN_URL = "https://shop.example.com/admin"

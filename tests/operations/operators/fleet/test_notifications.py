@@ -6,13 +6,11 @@ import sys
 import threading
 from datetime import timedelta
 from io import StringIO
-from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import requests
-from django.core import mail as django_mail
-from django.core.mail.backends import locmem, smtp
+from django.core.mail.backends import locmem
 from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
@@ -256,10 +254,8 @@ def test_cron_says_nothing_of_the_seconds_between_two_workers(mailoutbox, monkey
 def test_a_silent_mail_server_gets_a_time_out_with_mailers(mail_task, settings, monkeypatch):
     monkeypatch.setattr(receivers, "MAIL_TIMEOUT", 0.05)
     with socket.create_server(("127.0.0.1", 0)) as silent:
-        # What Django 6.1 makes of that setting.
-        backend = smtp.EmailBackend(*silent.getsockname(), timeout=None)
-        monkeypatch.setattr(django_mail, "mailers", SimpleNamespace(default=backend), raising=False)
-        settings.MAILERS = {"default": {}}
+        host, port = silent.getsockname()
+        settings.MAILERS = {"default": {"OPTIONS": {"host": host, "port": port}}}
         fail(mail_task, 1)
         (failed,) = notify()
     assert "timed out" in failed
