@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-_scripts: list["LuaScript"] = []
+_scripts: list[LuaScript] = []
 
 
 class LuaScript:

@@ -78,7 +78,7 @@ def pool_for(url: str, **options: Any) -> ConnectionPool:
     return ConnectionPool.from_url(url, **options)
 
 
-def client_for(url: str, **options: Any) -> "redis.Redis":
+def client_for(url: str, **options: Any) -> redis.Redis:
     """Return a client for a Redis or Sentinel URL. ``options`` are passed to redis-py."""
     client = redis.Redis(connection_pool=pool_for(url, **options))
     client.auto_close_connection_pool = True

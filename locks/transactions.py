@@ -70,7 +70,7 @@ class ViewBlock(transaction.Atomic):
         self.postponed: list[Callable[[], object]] = []
 
     @classmethod
-    def open_on(cls, connection: Any) -> "ViewBlock | None":
+    def open_on(cls, connection: Any) -> ViewBlock | None:
         """Return the block that has opened the connection's transaction, if it is of this class."""
         outermost = next(iter(open_blocks(connection)), None)
         return outermost if isinstance(outermost, cls) else None

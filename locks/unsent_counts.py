@@ -4,12 +4,9 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Mapping
-from typing import Generic, TypeVar
-
-Key = TypeVar("Key")
 
 
-class UnsentCounts(Generic[Key]):
+class UnsentCounts[Key]:
     """Adds up numbers by key. Safe for threads.
 
     A forked child starts with no counts, because the parent sends its own.

@@ -126,7 +126,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         rows = Operation.objects.using("default").filter(kind__startswith=self._prefix)
         try:
             row = rows.get(pk=uuid.UUID(str(result_id)))
-        except (ValueError, Operation.DoesNotExist):
+        except ValueError, Operation.DoesNotExist:
             raise exceptions.TaskResultDoesNotExist(result_id) from None
         call = invocation.load(next(iter(self._kinds.values())), row)
         found = import_string(call["task"])
@@ -198,7 +198,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
             claim.function = result.task.func
             value = claim.result_of(result.task.func(*context, *args, **kwargs))
             value = invocation.encode_result(normalize_json(value))
-        except (ClaimLost, NotReady):
+        except ClaimLost, NotReady:
             raise
         except BaseException as error:
             if stops_process(error):

@@ -76,7 +76,7 @@ def undo_charge(payment_intent: str) -> bool:
     if requested < charge.amount and not (refunds and refunds[0].failed):
         try:
             refunds.insert(0, _refund(charge))
-        except (gateway.NotRefundable, gateway.Rejected):
+        except gateway.NotRefundable, gateway.Rejected:
             report_not_refunded(new_counts(), charge.id)
             return False
     if report_failed_refund(new_counts(), refunds):

@@ -3,7 +3,6 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from django.conf import settings
 
@@ -17,7 +16,6 @@ IN_USE_DELAY = 2.0
 #: Each failed attempt uses up one key at most, and the gateway forgets them after a day.
 MAX_KEYS = 100
 
-_T = TypeVar("_T")
 
 #: A function of the gateway may send two requests: one that acts, one that reads the status.
 PAYMENTS = Dependency(
@@ -41,7 +39,7 @@ def gateway_call() -> Iterator[None]:
         yield
 
 
-def with_usable_key(prefix: str, send: Callable[[str], _T | None], first: int = 1) -> _T:
+def with_usable_key[T](prefix: str, send: Callable[[str], T | None], first: int = 1) -> T:
     """Send a request under ``{prefix}:{number}``, skipping the keys that are used up.
 
     Stripe repeats a 500 for as long as it remembers the key, yet may still complete that request.

@@ -109,7 +109,7 @@ def _accept_again(charge: Charge) -> bool:
         data = json.loads(charge.origin["request"])
         # A later user may have got the number of a lost one.
         owners = get_user_model().objects.filter(pk=owner, date_joined__lte=accepted_at(id))
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return False  # Another program has charged.
     if (
         Operation.objects.filter(pk=id).exists()

@@ -83,7 +83,7 @@ def write_review(request: HttpRequest) -> HttpResponse:
             with transaction.atomic():  # a rejected call leaves no review
                 review = Review.objects.create(owner=visitor, sku=sku, text=text)
                 verify_review.apply_async([str(review.pk)], owner=visitor.pk)
-        except (NotAccepting, QuotaUsedUp):
+        except NotAccepting, QuotaUsedUp:
             form.add_error(None, "We can't take reviews at the moment. Try again later.")
         else:
             messages.success(request, "Thank you for your review.")

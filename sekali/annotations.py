@@ -1,27 +1,19 @@
 """Reading annotations that may name what is imported only under ``TYPE_CHECKING``.
 
-Before Python 3.14 such an annotation is a string. From 3.14 on it need not be, and merely asking
-for a signature evaluates it.
+Such an annotation need not be a string, and merely asking for a signature evaluates it.
 """
 
 import inspect
 import sys
 import typing
+from annotationlib import Format, get_annotations
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, get_annotations
 
-    def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-        return inspect.signature(function, annotation_format=Format.FORWARDREF)
-
-    def _as_written(owner: Any) -> dict[str, Any]:
-        return get_annotations(owner, format=Format.FORWARDREF)
-
-else:
-    signature_of, _as_written = inspect.signature, inspect.get_annotations
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    return inspect.signature(function, annotation_format=Format.FORWARDREF)
 
 
 def resolve(written: Any, namespace: dict[str, Any], *, include_extras: bool = False) -> Any:
@@ -41,10 +33,10 @@ def type_hints(owner: Any) -> dict[str, Any]:
         hints = {}
     for part in reversed(owner.__mro__) if isinstance(owner, type) else [inspect.unwrap(owner)]:
         namespace = getattr(sys.modules.get(part.__module__), "__dict__", {})
-        for name, written in _as_written(part).items():
+        for name, written in get_annotations(part, format=Format.FORWARDREF).items():
             try:
                 hints[name] = resolve(written, namespace)
             # TypeError comes from ClassVar, which can't be resolved outside its class.
-            except (NameError, TypeError):
+            except NameError, TypeError:
                 hints[name] = Any
     return hints

@@ -9,9 +9,8 @@ import sys
 import threading
 from collections.abc import Callable
 from types import FrameType
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
-T = TypeVar("T")
 _Scope = tuple[object, ...]
 
 #: The advice in each error about a feature that needs a stored call.
@@ -73,7 +72,7 @@ def _scope_of(test: RunningTest | None) -> _Scope:
     return *(names["item"].listchain() if "item" in names else ()), test
 
 
-class PerTest(Generic[T]):
+class PerTest[T]:
     """A value that ``make`` creates anew for each test. Outside of tests, the value stays.
 
     :param inherit: copies a value. If given, a test starts with a copy of what the set-up of its

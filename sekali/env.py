@@ -14,12 +14,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 from urllib.parse import urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
-
-T = TypeVar("T")
 
 #: Types of variables that may contain secrets.
 SECRET, URL, DATABASE = "secret", "URL", "postgresql://user@host:port/name"
@@ -66,7 +64,7 @@ def current_topic() -> str:
 
 
 @dataclass(frozen=True)
-class Reader(Generic[T]):
+class Reader[T]:
     parse: Callable[[str], T]
     #: The type, as the documentation names it.
     form: str

@@ -27,7 +27,7 @@ _POLL = 0.001
 
 #: For each thread that is about to fork, the seconds for which the others must stay at rest.
 _holds: dict[int, float] = {}
-_threads: dict[int, "Thread"] = {}
+_threads: dict[int, Thread] = {}
 os.register_at_fork(after_in_child=_threads.clear)
 
 

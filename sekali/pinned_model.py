@@ -1,16 +1,14 @@
 """The base class of Sekali's models, which keeps them on the database that ``routing`` names."""
 
-from typing import Any, ClassVar, Self, TypeVar
+from typing import Any, ClassVar, Self
 
 from django.db import connections, models
 
 from sekali.database import is_postgres, require_postgres
 from sekali.routing import home_of
 
-M = TypeVar("M", bound=models.Model)
 
-
-class PinnedQuerySet(models.QuerySet[M]):
+class PinnedQuerySet[M: models.Model](models.QuerySet[M]):
     """A queryset that ignores routers, and is empty on any database but PostgreSQL.
 
     Sekali's tables don't exist there, yet a project must be able to delete users and dump data.
@@ -31,7 +29,7 @@ class PinnedQuerySet(models.QuerySet[M]):
         return super().create(**fields)
 
 
-class PinnedManager(models.Manager[M]):
+class PinnedManager[M: models.Model](models.Manager[M]):
     def get_queryset(self) -> models.QuerySet[M]:
         return PinnedQuerySet(self.model).using(self._db)
 

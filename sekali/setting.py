@@ -4,13 +4,11 @@ from collections.abc import Callable, Iterator
 from datetime import timedelta
 from numbers import Real
 from pathlib import PurePath
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from django.core.exceptions import ImproperlyConfigured
 
 from sekali import env
-
-T = TypeVar("T")
 
 PREFIX = "SEKALI_"
 
@@ -37,11 +35,11 @@ class Source:
     def forget(self, **_: object) -> None:
         vars(self).clear()
 
-    def declared(self) -> Iterator["Setting[Any]"]:
+    def declared(self) -> Iterator[Setting[Any]]:
         return (each for each in vars(type(self)).values() if isinstance(each, Setting))
 
 
-class Setting(Generic[T]):
+class Setting[T]:
     """An attribute of a :class:`Source`.
 
     Args:

@@ -7,11 +7,9 @@ import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from deploy.local.demo_client import Call, Shop, new_key
-
-T = TypeVar("T")
 
 _SKU = "sku-1"
 _COPIES = 4
@@ -142,7 +140,7 @@ def _was_deferred(call: Call) -> bool:
     return call["state"] == "pending" and call["version"] > 2 and not call["attempts"]
 
 
-def _changed(read: Callable[[], T], old: T, *, seconds: float) -> T:
+def _changed[T](read: Callable[[], T], old: T, *, seconds: float) -> T:
     """Return the first value that differs from ``old``, or ``old`` when the time is up."""
     deadline = time.monotonic() + seconds
     while (value := read()) == old and time.monotonic() < deadline:

@@ -186,7 +186,7 @@ def _responds(port: int, path: str) -> bool:
         with closing(HTTPConnection(HOST, port, timeout=5)) as connection:
             connection.request("GET", path)
             return connection.getresponse().status == 200
-    except (OSError, HTTPException):
+    except OSError, HTTPException:
         return False
 
 

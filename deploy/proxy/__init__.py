@@ -49,5 +49,5 @@ def local_command(nginx: str, directory: Path, port: int, api_port: int) -> list
 def _milliseconds(variable: str, default: int) -> int:
     try:
         return round(float(os.environ[variable]) * 1000)
-    except (KeyError, ValueError, OverflowError):  # Django's settings report a wrong value.
+    except KeyError, ValueError, OverflowError:  # Django's settings report a wrong value.
         return default * 1000

@@ -88,14 +88,14 @@ class Server:
         self._connections.add(task)
         try:
             await self._serve(_Connection(reader, writer))
-        except (OSError, asyncio.CancelledError):
+        except OSError, asyncio.CancelledError:
             # The caller has closed the connection, or the process is ending.
             pass
         finally:
             self._connections.discard(task)
             writer.close()
 
-    async def _serve(self, connection: "_Connection") -> None:
+    async def _serve(self, connection: _Connection) -> None:
         while True:
             try:
                 request = await connection.receive()

@@ -4,7 +4,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, ClassVar, Generic, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from billiard.exceptions import SoftTimeLimitExceeded
 from django.core.exceptions import ImproperlyConfigured
@@ -14,14 +14,13 @@ from sekali.reporting import GuardedLogger
 
 log = GuardedLogger(__name__)
 
-T = TypeVar("T")
 
 #: The default time limit for a load, in seconds. If the loading process is killed, the value stays
 #: uncached for this long.
 DEFAULT_LEASE = 5
 
 #: Every definition, by name.
-definitions: dict[str, "EntryDefinition[Any]"] = {}
+definitions: dict[str, EntryDefinition[Any]] = {}
 
 
 class Serializer(Protocol):
@@ -32,7 +31,7 @@ class Serializer(Protocol):
     def decoded(self, body: bytes) -> Any: ...
 
 
-class EntryDefinition(Generic[T]):
+class EntryDefinition[T]:
     """What is cached, where it comes from, and how long it may be used.
 
     :param name: lower-case letters, digits, dashes and underscores

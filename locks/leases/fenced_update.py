@@ -8,7 +8,7 @@ from locks.leases import counters
 
 
 def fenced_update(
-    queryset: "QuerySet[Any]", fence: int, *, column: str = "fence", **values: Any
+    queryset: QuerySet[Any], fence: int, *, column: str = "fence", **values: Any
 ) -> int:
     """``queryset.update(**values)``, but only for rows that have not seen a newer fence.
 

@@ -1,14 +1,11 @@
 """Retries a request to the lease store when the reply was lost."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 from locks.leases.errors import LeaseUnavailable
 
-T = TypeVar("T")
 
-
-def retry_once(call: Callable[[], T]) -> T:
+def retry_once[T](call: Callable[[], T]) -> T:
     """Call again if the connection or the answer was lost.
 
     Every call to a store may be repeated. Raises :class:`LeaseUnavailable` when the second

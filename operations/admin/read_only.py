@@ -57,7 +57,7 @@ class StrictChangeList(ChangeList):
     """Accepts only declared filters. Django would accept a lookup into any field, also into a
     personal one, and would respond to a typo with the unfiltered list."""
 
-    model_admin: "ListAdmin"
+    model_admin: ListAdmin
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
         own = self.model_admin.filter_form.base_fields

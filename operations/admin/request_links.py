@@ -109,7 +109,7 @@ def _visible(request: HttpRequest) -> QuerySet[Any]:
     try:
         reverse("admin:operations_requests_changelist")
         pages = admin.site.get_model_admin(Requests)
-    except (NoReverseMatch, NotRegistered):
+    except NoReverseMatch, NotRegistered:
         return Requests.objects.none()
     if not pages.has_view_permission(request):
         return Requests.objects.none()

@@ -146,7 +146,7 @@ class ScheduleActions:
                     errors.append(f"{name}: this version of the code does not define its task.")
                 except (NotAccepting, QuotaUsedUp) as error:
                     errors.append(f"{name}: {error}")
-                except (BadPayload, NotReady, drf.ValidationError):
+                except BadPayload, NotReady, drf.ValidationError:
                     errors.append(f"{name}: its arguments do not fit this version of the code.")
             for problem in errors[:10]:
                 messages.error(request, f"Schedule {problem}")

@@ -41,14 +41,14 @@ class _Route(NamedTuple):
     pattern: str
     #: The names of the URL's parameters.
     in_url: set[str]
-    cls: "type[api.SubmitView]"
+    cls: type[api.SubmitView]
     #: The arguments of ``as_view()``.
     attributes: dict[str, Any]
 
     def __str__(self) -> str:
         return f"{self.cls.__name__} at {self.pattern!r}"
 
-    def fixed_view(self) -> "api.SubmitView | None":
+    def fixed_view(self) -> api.SubmitView | None:
         """Return an instance of the view, or None if ``kind`` or the serializer needs a request."""
         if _prepares_itself(self.cls):
             return None
@@ -103,7 +103,7 @@ def _prepares_itself(cls: type) -> bool:
     )
 
 
-def _has_fixed_kind(view: "api.SubmitView") -> bool:
+def _has_fixed_kind(view: api.SubmitView) -> bool:
     """Return whether the view's ``kind`` and serializer are known without a request."""
     cls = type(view)
     declared: list[object] = [cls.kind, cls.serializer_class]
@@ -112,7 +112,7 @@ def _has_fixed_kind(view: "api.SubmitView") -> bool:
     return cls is api.SubmitView or view.kind != ""
 
 
-def _check(view: "api.SubmitView", in_url: set[str]) -> Iterator[checks.CheckMessage]:
+def _check(view: api.SubmitView, in_url: set[str]) -> Iterator[checks.CheckMessage]:
     try:
         endpoint = view.task_endpoint()
     except UnknownKind:

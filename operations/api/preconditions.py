@@ -60,7 +60,7 @@ class Precondition:
             headers={} if version is None else {"ETag": etag(version, state)},
         )
 
-    def and_version(self, version: int) -> "Precondition":
+    def and_version(self, version: int) -> Precondition:
         """Return a copy of this precondition that also requires the given version."""
         both = {version} if self.versions is None else self.versions & {version}
         return Precondition(frozenset(both))

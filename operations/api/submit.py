@@ -4,7 +4,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import Any, ClassVar
 
 from django.core.exceptions import ImproperlyConfigured
 from rest_framework.exceptions import APIException, Throttled
@@ -33,9 +33,7 @@ from operations.http.problem import ApiProblem
 from operations.http.request_ids import ids_of
 from operations.store.accepting.acceptance import Accepted
 from sekali import discovery, lazy
-
-if TYPE_CHECKING:
-    from operations.celery.endpoint.submitting import TaskEndpoint
+lazy from operations.celery.endpoint.submitting import TaskEndpoint
 
 _kind_of_task = lazy.function("operations.celery.endpoint.submitting:kind_of")
 _task_endpoint = lazy.function("operations.celery.endpoint.submitting:TaskEndpoint")
@@ -101,7 +99,7 @@ class SubmitView(ApiView):
             )
         return kind
 
-    def task_endpoint(self) -> "TaskEndpoint | None":
+    def task_endpoint(self) -> TaskEndpoint | None:
         """Return the view's Celery task with its serializer, or None for an operation."""
         kind = self.get_kind()
         if kind.task is None:

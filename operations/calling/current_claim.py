@@ -2,14 +2,10 @@
 
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import ParamSpec, TypeVar
 
 from locks.leases import jobs
 from operations.definitions import task
 from sekali.current_test import STORE_IN_TESTS
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _NOT_STORED = (
     "Steps need a stored call, but this task is called directly, eagerly or by a message that "
@@ -30,11 +26,14 @@ class CurrentClaim:
     def __init__(self, why_no_steps: str) -> None:
         self._why_no_steps = why_no_steps
 
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:  # noqa: ARG002
+    def step[**P, T](
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Run database work exactly once; see :meth:`Claim.step`."""
+        del name, function, args, kwargs
         raise RuntimeError(self._why_no_steps)
 
-    def call(self, name: str, function: Callable[[str], T], /) -> T:  # noqa: ARG002
+    def call[T](self, name: str, function: Callable[[str], T], /) -> T:  # noqa: ARG002
         """Call another service with an idempotency key; see :meth:`Claim.call`."""
         raise RuntimeError(self._why_no_steps)
 

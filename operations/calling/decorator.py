@@ -4,49 +4,45 @@ import functools
 import inspect
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Protocol, Unpack, overload
+
+lazy from rest_framework.serializers import Serializer
 
 from operations.calling.enqueueing import Enqueuer
 from operations.calling.handles import Handle
 from operations.definitions.registry import AllOptions, Options, register
+lazy from operations.running.attempts.claim import Claim
 
-if TYPE_CHECKING:
-    from rest_framework.serializers import Serializer
-
-    from operations.running.attempts.claim import Claim
-
-P = ParamSpec("P")
-R = TypeVar("R")
-T = TypeVar("T")
-Returned = TypeVar("Returned")
-R_co = TypeVar("R_co", covariant=True)
-F = TypeVar("F", bound=Callable[..., Any])
-Async = Coroutine[Any, Any, R]
+type Async[R] = Coroutine[Any, Any, R]
 _METHODS = ("using", "enqueue", "aenqueue", "enqueue_many", "schedule", "get", "find")
 
 
-class Declared(Enqueuer[P, R], Generic[F, P, R]):
+class Declared[F: Callable[..., Any], **P, R](Enqueuer[P, R]):
     """The type of a decorated function: still the function, with the methods of an enqueuer."""
 
     __call__: F
 
 
-class _WithClaim(Protocol[P, R_co]):
-    def __call__(self, claim: "Claim", *args: P.args, **kwargs: P.kwargs) -> R_co: ...
+class _WithClaim[**P, R](Protocol):
+    def __call__(self, claim: Claim, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
 
 class _Decorator(Protocol):
     @overload
-    def __call__(self, f: _WithClaim[P, Async[R]]) -> Declared[_WithClaim[P, Async[R]], P, R]: ...  # type: ignore[overload-overlap]
+    def __call__[**P, R](  # type: ignore[overload-overlap]
+        self, f: _WithClaim[P, Async[R]]
+    ) -> Declared[_WithClaim[P, Async[R]], P, R]: ...
     @overload
-    def __call__(self, f: _WithClaim[P, R]) -> Declared[_WithClaim[P, R], P, R]: ...
+    def __call__[**P, R](self, f: _WithClaim[P, R]) -> Declared[_WithClaim[P, R], P, R]: ...
     @overload
-    def __call__(self, f: Callable[P, Async[R]]) -> Declared[Callable[P, Async[R]], P, R]: ...
+    def __call__[**P, R](
+        self, f: Callable[P, Async[R]]
+    ) -> Declared[Callable[P, Async[R]], P, R]: ...
     @overload
-    def __call__(self, f: Callable[P, R]) -> Declared[Callable[P, R], P, R]: ...
+    def __call__[**P, R](self, f: Callable[P, R]) -> Declared[Callable[P, R], P, R]: ...
 
 
-class DeclaredBatch(Declared[Callable[[list[T]], Returned], [T], R], Generic[T, Returned, R]):
+class DeclaredBatch[T, Returned, R](Declared[Callable[[list[T]], Returned], [T], R]):
     """The type of a function with ``batch``, which takes a list while callers enqueue items."""
 
     if TYPE_CHECKING:
@@ -56,34 +52,36 @@ class DeclaredBatch(Declared[Callable[[list[T]], Returned], [T], R], Generic[T, 
 
 class _BatchDecorator(Protocol):
     @overload
-    def __call__(self, f: Callable[[list[T]], None]) -> DeclaredBatch[T, None, None]: ...
+    def __call__[T](self, f: Callable[[list[T]], None]) -> DeclaredBatch[T, None, None]: ...
     @overload
-    def __call__(self, f: Callable[[list[T]], list[R]]) -> DeclaredBatch[T, list[R], R]: ...
+    def __call__[T, R](self, f: Callable[[list[T]], list[R]]) -> DeclaredBatch[T, list[R], R]: ...
     @overload
-    def __call__(
+    def __call__[T](
         self, f: Callable[[list[T]], Async[None]]
     ) -> DeclaredBatch[T, Async[None], None]: ...
     @overload
-    def __call__(
+    def __call__[T, R](
         self, f: Callable[[list[T]], Async[list[R]]]
     ) -> DeclaredBatch[T, Async[list[R]], R]: ...
     @overload
-    def __call__(self, f: Callable[[list[T]], Returned]) -> DeclaredBatch[T, Returned, Any]: ...
+    def __call__[T, Returned](
+        self, f: Callable[[list[T]], Returned]
+    ) -> DeclaredBatch[T, Returned, Any]: ...
 
 
 @overload
-def operation(name: _WithClaim[P, Async[R]]) -> Declared[_WithClaim[P, Async[R]], P, R]: ...  # type: ignore[overload-overlap]
+def operation[**P, R](name: _WithClaim[P, Async[R]]) -> Declared[_WithClaim[P, Async[R]], P, R]: ...  # type: ignore[overload-overlap]
 @overload
-def operation(name: _WithClaim[P, R]) -> Declared[_WithClaim[P, R], P, R]: ...
+def operation[**P, R](name: _WithClaim[P, R]) -> Declared[_WithClaim[P, R], P, R]: ...
 @overload
-def operation(name: Callable[P, Async[R]]) -> Declared[Callable[P, Async[R]], P, R]: ...
+def operation[**P, R](name: Callable[P, Async[R]]) -> Declared[Callable[P, Async[R]], P, R]: ...
 @overload
-def operation(name: Callable[P, R]) -> Declared[Callable[P, R], P, R]: ...
+def operation[**P, R](name: Callable[P, R]) -> Declared[Callable[P, R], P, R]: ...
 @overload
 def operation(name: str | None = None, **options: Unpack[Options]) -> _Decorator: ...
 @overload
-def operation(
-    name: str | None = None, *, serializer: "type[Serializer[Any]]", **options: Unpack[Options]
+def operation[F: Callable[..., Any]](
+    name: str | None = None, *, serializer: type[Serializer[Any]], **options: Unpack[Options]
 ) -> Callable[[F], Declared[F, ..., Any]]: ...
 @overload
 def operation(

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from itertools import islice
-from typing import Any, Generic, Literal, ParamSpec, Self, TypeVar
+from typing import Any, Literal, Self
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
@@ -36,15 +36,12 @@ from operations.store.accepting import acceptance
 from operations.store.controls import quotas
 from operations.store.database import forks, persistently
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 #: How many items ``insert_many()`` reads into memory and inserts at once.
 BATCH = 1000
 
 
 @dataclass(frozen=True)
-class Enqueuer(Generic[P, R]):
+class Enqueuer[**P, R]:
     """Enqueues calls of one operation. They commit or roll back with the caller's transaction."""
 
     kind: Kind

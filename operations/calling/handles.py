@@ -6,7 +6,7 @@ import uuid
 from collections.abc import Iterator, Sequence
 from datetime import datetime, timedelta
 from functools import partial
-from typing import Any, Generic, NamedTuple, TypeVar, cast, overload
+from typing import Any, NamedTuple, cast, overload
 
 from asgiref.sync import sync_to_async
 from django.db import connection
@@ -26,8 +26,6 @@ from operations.store.ending import cancellation
 from operations.store.running import steps
 from sekali.current_test import STORE_IN_TESTS
 from sekali.type_markers import with_types
-
-R = TypeVar("R")
 
 _READ = """
 SELECT id, version, kind, state, result, returned, error, progress, created_at
@@ -49,7 +47,7 @@ class Progress(NamedTuple):
     message: str
 
 
-class Handle(Generic[R]):
+class Handle[R]:
     """The call ``id``. Attributes keep their values until :meth:`refresh` or :meth:`wait`.
 
     ``id`` may also be any Celery task id, such as that of a link or one that a caller chose. The
@@ -212,7 +210,7 @@ class Handle(Generic[R]):
         return f"<Handle {self.id}>"
 
 
-class Handles(Sequence[Handle[R]]):
+class Handles[R](Sequence[Handle[R]]):
     """The handles of many calls, stored in 16 bytes each. A handle reads its row on first use."""
 
     def __init__(self, ids: bytes) -> None:

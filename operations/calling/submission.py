@@ -212,7 +212,7 @@ class Submission:
             self.client = claim.row.client
 
     @property
-    def shape(self) -> "drf.serializers.Serializer[Any]":
+    def shape(self) -> drf.serializers.Serializer[Any]:
         """An instance of the input's serializer, only for inspecting its fields."""
         return shape_of(self.kind.serializer)
 
@@ -312,7 +312,7 @@ class Submission:
     def _accept(self, read: Callable[[], object]) -> Accepted:
         try:
             outcome = read()
-        except (Error, DatabaseUnavailable, KeyReused):
+        except Error, DatabaseUnavailable, KeyReused:
             raise
         except Exception:
             if found := self.earlier():

@@ -163,7 +163,7 @@ def _exists(hook: str, imports: bool) -> bool:
         return _mentions(owner, path.rpartition(".")[2])
     try:
         found: Any = reduce(getattr, path.split("."), import_module(owner))
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return False
     return not parameter or _takes(found, parameter)
 

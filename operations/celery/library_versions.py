@@ -41,7 +41,7 @@ LIBRARIES = (
     Library("httpcore", untested="2"),
     Library("httpx", untested="1"),
     Library("kombu", TESTED[0], _UNTESTED_CELERY),
-    Library("psycopg", "3.2", "4"),
+    Library("psycopg", "3.3", "4"),
     Library("redis", "5.0", "9"),
     Library("redis", "6.1", beside="kombu>=5.7", instead="'celery<5.7' 'kombu<5.7'"),
     Library("sentry-sdk", untested="4"),
@@ -88,5 +88,5 @@ def _installed(name: str) -> Version | None:
     """Return the installed version, or None. A pre-release such as 5.7rc1 counts as 5.7."""
     try:
         return Version(Version(metadata.version(name)).base_version)
-    except (metadata.PackageNotFoundError, InvalidVersion):
+    except metadata.PackageNotFoundError, InvalidVersion:
         return None

@@ -426,7 +426,7 @@ def decode(data: Any, hint: Callable[[], Any] | None = None, *, whole: bool = Tr
         raise BadPayload(f"A stored {tag[1:]} cannot be restored: {error}") from error
 
 
-def _rows(label: str) -> "QuerySet[Any]":
+def _rows(label: str) -> QuerySet[Any]:
     label, _, alias = label.partition("@")
     model: type[Model] = apps.get_model(label)
     return model._base_manager.using(alias or router.db_for_write(model))
@@ -438,7 +438,7 @@ def _instance(label: str, pk: Any) -> Any:
     return instance
 
 
-def _queryset(label: str, *pks: Any) -> "QuerySet[Any]":
+def _queryset(label: str, *pks: Any) -> QuerySet[Any]:
     position = Case(*(When(pk=pk, then=n) for n, pk in enumerate(pks)), default=0)
     return _rows(label).filter(pk__in=pks).order_by(position)
 

@@ -36,7 +36,7 @@ class Cipher:
         for secret in seals.known_secrets():
             try:
                 packed = self._with(secret).decrypt(nonce, encrypted, None)
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 continue
             return zlib.decompress(packed[1:]) if packed.startswith(_COMPRESSED) else packed[1:]
         return None

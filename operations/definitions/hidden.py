@@ -48,7 +48,7 @@ class Filter:
         self._kind, self._payload, self._validated = kind, payload, validated
 
     @classmethod
-    def of(cls, row: Any, payload: Any = None) -> "Filter":
+    def of(cls, row: Any, payload: Any = None) -> Filter:
         """Return the filter for a call's row or a stored schedule.
 
         If ``row`` is None, the filter knows only the general patterns of secrets.
@@ -351,7 +351,7 @@ def restored(typed: Any, shown: Any, old: Any) -> Any:
                 for name, item in typed.items()
             }
         case list(), list() if len(typed) == len(shown):
-            return list(map(restored, typed, shown, old))
+            return list(map(restored, typed, shown, old, strict=False))
     return _whole(typed)
 
 

@@ -48,7 +48,7 @@ class Parameters:
                 names = ["secret"] * len(args)
         names = names + [self._further] * (len(args) - len(names))
         return {
-            "args": list(map(seen, names, args)),
+            "args": list(map(seen, names, args, strict=False)),
             "kwargs": {name: seen(name, value) for name, value in kwargs.items()},
         }
 

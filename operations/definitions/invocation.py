@@ -48,7 +48,7 @@ def added_resource(kind: Kind, row: Any) -> str:
         data = kind.task.for_templates(row.payload) if kind.task else load(kind, row)
         values = payload.template_values(kind, payload.Input(row.payload, "", "", data))
         return kind.resource_of(id=row.id, owner=row.owner_id, payload=values)
-    except (Error, DatabaseUnavailable, NotReady):
+    except Error, DatabaseUnavailable, NotReady:
         raise
     except Exception:  # noqa: BLE001  (a serializer may raise anything)
         return ""

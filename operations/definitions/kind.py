@@ -56,7 +56,7 @@ class Kind:
 
     name: str
     handler: Callable[..., Any]
-    serializer: "type[drf.serializers.Serializer[Any]]" = field(
+    serializer: type[drf.serializers.Serializer[Any]] = field(
         default=_MADE_ON_FIRST_USE, compare=False, repr=False
     )
     #: The details that only a Celery task has, or None for an operation.
@@ -136,7 +136,7 @@ class Kind:
         """Whether a call may also run again after a deadlock, or a lost connection or lease."""
         return self.reruns_lost and not (self.task and self.task.relies_on_acks_late)
 
-    def follow_up(self, suffix: str, **options: Any) -> "Kind":
+    def follow_up(self, suffix: str, **options: Any) -> Kind:
         """Return the :class:`Kind` for a compensation or ``on_failure``, in the same queue.
 
         The result declares no resource, since the dead call may be blocking that resource.

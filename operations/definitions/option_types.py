@@ -49,7 +49,7 @@ def read(option: str, value: Any) -> Any:
     expected, reader = _READERS[option]
     try:
         return reader(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TypeError(f"{option} takes {expected}, not {value!r:.200}.") from None
 
 

@@ -49,7 +49,7 @@ class ParameterField(serializers.Field):  # type: ignore[type-arg]
         ):
             try:
                 self.annotation.parse(value)
-            except (TypeError, ValueError):
+            except TypeError, ValueError:
                 return float(value) if number[1] else int(value)
         return value
 
@@ -59,7 +59,7 @@ class ParameterField(serializers.Field):  # type: ignore[type-arg]
 
 def for_parameters(
     name: str, annotations: Mapping[str, Any], defaults: Mapping[str, Any]
-) -> "type[serializers.Serializer[Any]]":
+) -> type[serializers.Serializer[Any]]:
     """Return a serializer class with a field for each parameter of a ``Signature``."""
 
     def field_for(parameter: str) -> ParameterField:

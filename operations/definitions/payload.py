@@ -142,7 +142,7 @@ def check_size(kind: Kind, arguments: Mapping[str, Any]) -> None:
             raise _too_large(kind, name) from None
         except RecursionError:
             raise ValueError(f"Invalid argument {name!r} for {kind.name}: {TOO_DEEP}") from None
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             return  # the serializer will report the invalid value
     _within_limit(kind, sent)
 

@@ -102,7 +102,7 @@ def given_fields(value: Any) -> list[str]:
     return [f.name for f in fields if f.init and not _is_default(f, getattr(value, f.name, None))]
 
 
-def _is_default(field: "dataclasses.Field[Any]", value: Any) -> bool:
+def _is_default(field: dataclasses.Field[Any], value: Any) -> bool:
     # Recognize only these three factories. Calling any other might have side effects.
     if field.default_factory in (list, dict, set):
         return type(value) is field.default_factory and not value
@@ -215,7 +215,7 @@ def class_at(
 def _imported(path: str) -> Any:
     try:
         return _classes.get(path) or pkgutil.resolve_name(path)
-    except (ImportError, AttributeError, ValueError):
+    except ImportError, AttributeError, ValueError:
         return None
 
 

@@ -15,12 +15,12 @@ MISMATCH = (AttributeError, LookupError, TypeError, ValueError, ArithmeticError,
 
 
 @cache
-def shape_of(cls: "type[drf.serializers.Serializer[Any]]") -> "drf.serializers.Serializer[Any]":
+def shape_of(cls: type[drf.serializers.Serializer[Any]]) -> drf.serializers.Serializer[Any]:
     """Return a shared serializer instance for reading its fields. Never validate with it."""
     try:
         shape = cls()
         len(shape.fields)
-    except (LookupError, AttributeError, TypeError, AppRegistryNotReady, ProgrammingError):
+    except LookupError, AttributeError, TypeError, AppRegistryNotReady, ProgrammingError:
         # The serializer builds its fields from the request, or from a table that ``migrate`` has
         # yet to create. Build a stand-in from ``Meta.fields`` and the declared fields.
         shape = drf.serializers.Serializer()
@@ -31,7 +31,7 @@ def shape_of(cls: "type[drf.serializers.Serializer[Any]]") -> "drf.serializers.S
     return shape
 
 
-def declared_fields(cls: "type[drf.serializers.Serializer[Any]]") -> dict[str, Any]:
+def declared_fields(cls: type[drf.serializers.Serializer[Any]]) -> dict[str, Any]:
     """Return the fields declared on a serializer class, without running its ``__init__()``."""
     return drf.serializers.Serializer.get_fields(object.__new__(cls))
 
@@ -40,7 +40,7 @@ def fields_of(field: Any) -> dict[str, Any]:
     """Return the writable fields of a serializer, or ``{}`` for any other field."""
     try:
         fields = field.fields if isinstance(field, drf.serializers.Serializer) else {}
-    except (LookupError, AttributeError):
+    except LookupError, AttributeError:
         fields = shape_of(field.__class__).fields
     return {name: inner for name, inner in fields.items() if not inner.read_only}
 

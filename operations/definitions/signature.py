@@ -4,7 +4,6 @@ import dataclasses
 import inspect
 import json
 import operator
-import sys
 import typing
 from collections import abc, deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
@@ -17,7 +16,6 @@ from types import NoneType, UnionType
 from typing import Any
 from uuid import UUID
 
-import typing_extensions
 from django.core import exceptions
 from django.db import router
 from django.db.models import Model, QuerySet
@@ -59,12 +57,12 @@ class Annotation:
     @cached_property
     def model(self) -> type[Model] | None:
         """The Django model in an annotation such as ``Order`` or ``Order | None``, or None."""
-        is_union = typing.get_origin(self.hint) in (typing.Union, UnionType)
+        is_union = typing.get_origin(self.hint) is UnionType
         hints = typing.get_args(self.hint) if is_union else [self.hint]
         return next((h for h in hints if isinstance(h, type) and issubclass(h, Model)), None)
 
     @cached_property
-    def of_items(self) -> "Annotation | None":
+    def of_items(self) -> Annotation | None:
         """The annotation ``T`` if this one is ``list[T]``."""
         item = None if self.hint is Any else item_of(self.hint)
         return None if item is None else Annotation(item, None)
@@ -112,7 +110,7 @@ class Annotation:
             extra=extra,
             val_json_bytes="base64",
         )
-        wrapped: Any = tuple.__class_getitem__(_for_pydantic(self.hint))
+        wrapped: Any = tuple.__class_getitem__(self.hint)
         adapter = pydantic.TypeAdapter(wrapped, config=config)
         missing: dict[str, Any] = {}
         while not adapter.pydantic_complete:
@@ -180,7 +178,7 @@ class Annotation:
         try:
             rows = self.model._default_manager.using(router.db_for_write(self.model))
             return rows.get(pk=str(data))
-        except (exceptions.ObjectDoesNotExist, exceptions.ValidationError, ValueError):
+        except exceptions.ObjectDoesNotExist, exceptions.ValidationError, ValueError:
             raise ValueError(f"There is no such {self.model._meta.verbose_name}.") from None
 
 
@@ -189,7 +187,7 @@ def alternatives(hint: Any) -> list[Any]:
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin is typing.Annotated:
         return alternatives(arguments[0])
-    if origin in (typing.Union, UnionType):
+    if origin is UnionType:
         return [each for argument in arguments for each in alternatives(argument)]
     return alternatives(hint.__value__) if hasattr(hint, "__value__") else [hint]  # a type alias
 
@@ -242,25 +240,9 @@ def result_hint(function: Any) -> Any:
         return function
     try:
         written = signature_of(function).return_annotation
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         return Any
     return Annotation(written, function).hint
-
-
-def _for_pydantic(hint: Any, parents: tuple[Any, ...] = ()) -> Any:
-    """On Python 3.11, rebuild each ``TypedDict`` with typing_extensions, as pydantic requires."""
-    if sys.version_info >= (3, 12):
-        return hint
-    if hint in parents:
-        return dict
-    if typing.is_typeddict(hint):
-        extensions: Any = typing_extensions
-        keys = {k: _for_pydantic(v, (*parents, hint)) for k, v in type_hints(hint).items()}
-        keys |= {key: extensions.NotRequired[keys[key]] for key in hint.__optional_keys__}
-        return extensions.TypedDict(hint.__name__, keys)
-    origin: Any = typing.Union if isinstance(hint, UnionType) else typing.get_origin(hint)
-    inner = tuple(_for_pydantic(each, parents) for each in typing.get_args(hint))
-    return hint if inner == typing.get_args(hint) else origin[inner]
 
 
 def _validate(validate: Callable[..., Any], value: Any, *, strict: bool) -> Any:
@@ -326,7 +308,7 @@ class Signature:
             self._signature.bind_partial(*args, **kwargs)  # if an argument is misspelt, report that
             raise
 
-    def as_serializer(self, name: str) -> "type[drf.serializers.Serializer[Any]]":
+    def as_serializer(self, name: str) -> type[drf.serializers.Serializer[Any]]:
         """Return a serializer with a field for each parameter."""
         from operations.definitions import own_serializers  # noqa: PLC0415  (see ``drf``)
 
@@ -347,7 +329,7 @@ def _readings(hint: Any, value: Any) -> abc.Iterator[Any]:
     origin, arguments = typing.get_origin(hint) or hint, typing.get_args(hint)
     if origin in (typing.Annotated, typing.Required, typing.NotRequired):
         yield from _readings(arguments[0], value)
-    elif origin in (typing.Union, UnionType):
+    elif origin is UnionType:
         for member in arguments:
             yield from _readings(member, value)
     elif inner := getattr(hint, "__supertype__", None) or getattr(hint, "__value__", None):
@@ -370,7 +352,7 @@ def _with_models(value: Any, validated: Any) -> Any:
     if cls is dict:  # pair by key, because pydantic reorders a TypedDict's keys
         old, new = value.values(), [validated.get(key, item) for key, item in value.items()]
     items = [a if a is b else _with_models(a, b) for a, b in zip(old, new, strict=True)]
-    if all(map(operator.is_, old, items)):
+    if all(map(operator.is_, old, items, strict=False)):
         return value
     return dict(zip(value, items, strict=True)) if cls is dict else cls(items)
 
@@ -402,14 +384,14 @@ def _as_collection(cls: Any, arguments: tuple[Any, ...], value: Any) -> abc.Iter
             return
         hints = list(arguments)
     try:
-        made = _COLLECTIONS[cls](map(_part, hints, items))
+        made = _COLLECTIONS[cls](map(_part, hints, items, strict=False))
     except TypeError:  # the items of a set must be hashable
         return
     yield made
 
 
 def _part(hint: Any, value: Any) -> Any:
-    members = typing.get_args(hint) if typing.get_origin(hint) in (typing.Union, UnionType) else ()
+    members = typing.get_args(hint) if typing.get_origin(hint) is UnionType else ()
     if type(value) is hint or type(value) in members:
         return value
     return next(_readings(hint, value), value)

@@ -24,7 +24,7 @@ class Timetable:
     timezone: str = "UTC"
 
     @classmethod
-    def of(cls, every: timedelta | None, cron: str, timezone: str) -> "Timetable":
+    def of(cls, every: timedelta | None, cron: str, timezone: str) -> Timetable:
         """Build a timetable from a user's options. The zone defaults to ``TIME_ZONE``."""
         if every:
             return cls(every)
@@ -67,7 +67,7 @@ def timetable_problems(every: object, cron: str, timezone: str) -> Iterator[tupl
 
         try:
             now = datetime.now(ZoneInfo(timezone or "UTC"))
-        except (LookupError, ValueError, TypeError, OSError):
+        except LookupError, ValueError, TypeError, OSError:
             yield "timezone", f"timezone {timezone!r} is not an IANA name such as 'Asia/Jakarta'."
             return
         try:

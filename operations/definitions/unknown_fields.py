@@ -87,7 +87,7 @@ def _in_hint(hint: Any, value: Any, prefix: str) -> _Paths:
 
 def _members(origin: Any, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
     """Return the hints that a union, a wrapper such as ``Annotated``, or an alias stands for."""
-    if origin in (typing.Union, UnionType):
+    if origin is UnionType:
         return arguments
     if origin in (typing.Annotated, typing.Required, typing.NotRequired):
         return arguments[:1]

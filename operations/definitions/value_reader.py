@@ -93,7 +93,7 @@ class Reader:
     is_strict: bool = True
 
     @classmethod
-    def of(cls, parameter: inspect.Parameter | None, function: Any = None) -> "Reader":
+    def of(cls, parameter: inspect.Parameter | None, function: Any = None) -> Reader:
         """Return the reader for a function's parameter. For ``*args``, it reads the whole list."""
         if parameter is None:
             return cls()
@@ -112,11 +112,11 @@ class Reader:
         return cls.like(parameter.default)
 
     @classmethod
-    def like(cls, value: Any) -> "Reader":
+    def like(cls, value: Any) -> Reader:
         """Return a reader that takes its type from an example value, such as a default."""
         return cls(Any if value is None else type(value), is_strict=False)
 
-    def or_like(self, old: Any) -> "Reader":
+    def or_like(self, old: Any) -> Reader:
         """Return the reader for editing ``old``, whose type applies if the parameter has none."""
         if self == Reader.like("") and type(old) in (int, float, bool):
             # The default is a text, as in customer="all", but the call has a value such as 4711. So
@@ -189,7 +189,9 @@ class Reader:
         if cls is list and cls in types:
             return list(map(Reader._fitted, cycle(map(Reader, types[cls])), value, digits))
         if cls is dict and cls in types:
-            items = map(Reader(types[cls][0])._fitted, value.values(), digits.values())
+            items = map(
+                Reader(types[cls][0])._fitted, value.values(), digits.values(), strict=False
+            )
             return dict(zip(value, items, strict=True))
         if cls in types or (cls is int and float in types):
             return value

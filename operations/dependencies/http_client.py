@@ -118,7 +118,7 @@ class _Network(httpcore.SyncBackend):
                 wait = _at_most(None, httpcore.ConnectTimeout) / (1 + len(addresses))
                 try:
                     stream = super().connect_tcp(address, port, wait, local_address, socket_options)
-                except (httpcore.ConnectError, httpcore.ConnectTimeout):
+                except httpcore.ConnectError, httpcore.ConnectTimeout:
                     if not addresses:
                         raise
                 else:

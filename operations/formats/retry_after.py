@@ -22,7 +22,7 @@ def seconds_of(header: str | None, longest: float = LONGEST) -> float:
         return min(float(text), longest)
     try:
         until = parsedate_to_datetime(text)
-    except (ValueError, OverflowError, IndexError, TypeError):
+    except ValueError, OverflowError, IndexError, TypeError:
         return 0.0
     if until.tzinfo is None:
         until = until.replace(tzinfo=UTC)

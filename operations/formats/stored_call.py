@@ -231,7 +231,7 @@ class StoredCall:
     def with_request(self, request: Payload) -> Self:
         return type(self)(self.payload | {REQUEST: request})
 
-    def with_arguments_of(self, other: "StoredCall") -> Self:
+    def with_arguments_of(self, other: StoredCall) -> Self:
         """Return this call with the other's message body, which has the arguments and the links."""
 
         def taking(own: Mapping[str, Any], theirs: Mapping[str, Any], *names: str) -> Payload:

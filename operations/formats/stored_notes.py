@@ -36,12 +36,12 @@ class AttemptNote:
     traceback: str | None = None
 
     @classmethod
-    def read(cls, text: str | None) -> "AttemptNote":
+    def read(cls, text: str | None) -> AttemptNote:
         """Return the note in a stored text, or an empty note if there is no text."""
         return cls(**_known_members(cls, text)) if text else _NO_NOTE
 
     @classmethod
-    def of(cls, details: Mapping[str, Any] | None) -> "AttemptNote":
+    def of(cls, details: Mapping[str, Any] | None) -> AttemptNote:
         """Return the note in an attempt's details."""
         return cls.read((details or {}).get(KEY))
 

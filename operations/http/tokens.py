@@ -7,7 +7,7 @@ import zlib
 from contextlib import suppress
 from datetime import timedelta
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 
 from django.contrib.auth import get_user_model
 from django.contrib.auth.base_user import AbstractBaseUser
@@ -19,8 +19,6 @@ from operations.models import ApiToken
 from operations.models.api_token import digest
 from operations.store.database import fetch_one
 from sekali import tenants
-
-M = TypeVar("M", bound=models.Model)
 
 PREFIX = "sk_"
 _RANDOM_BYTES = 32
@@ -113,7 +111,7 @@ def _columns(model: type[models.Model], table: str) -> list[str]:
     ]
 
 
-def _instance(model: type[M], table: str, row: dict[str, Any]) -> M:
+def _instance[M: models.Model](model: type[M], table: str, row: dict[str, Any]) -> M:
     names = [field.attname for field in _fields(model)]
     return model.from_db(DEFAULT_DB_ALIAS, names, [row[f"{table}.{name}"] for name in names])
 

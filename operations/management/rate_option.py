@@ -32,7 +32,7 @@ def per_second(text: str, read_number: Callable[[str], float] = float) -> float:
             return number / unit.period
     try:
         return read_number(text)
-    except (ValueError, ValidationError):
+    except ValueError, ValidationError:
         raise argparse.ArgumentTypeError(
             f"{text!r} is neither a plain number nor a rate such as 5/s or 100/m."
         ) from None

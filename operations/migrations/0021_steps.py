@@ -5,7 +5,7 @@ from django.db import migrations, models
 from sekali.migration import PostgresMigration
 
 
-def _operation(related_name: str) -> "models.ForeignKey[models.Model]":
+def _operation(related_name: str) -> models.ForeignKey[models.Model]:
     return models.ForeignKey(
         "operations.operation",
         models.DO_NOTHING,

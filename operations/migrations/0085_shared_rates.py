@@ -65,7 +65,7 @@ CREATE TRIGGER operations_take_turn AFTER INSERT ON operations_ratestart
 """  # noqa: S608
 
 
-def key_fields() -> list[tuple[str, "models.Field[object, object]"]]:
+def key_fields() -> list[tuple[str, models.Field[object, object]]]:
     return [
         ("id", models.BigAutoField(primary_key=True, serialize=False)),
         ("kind", models.CharField(max_length=100)),

@@ -40,7 +40,7 @@ class RequestState(StrEnum):
 
 
 class _WithoutContent(PinnedManager["Requests"]):
-    def get_queryset(self) -> QuerySet["Requests"]:
+    def get_queryset(self) -> QuerySet[Requests]:
         return (
             super().get_queryset().defer("fingerprint", "headers", "body", "messages", "encrypted")
         )

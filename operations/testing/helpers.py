@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 from unittest import mock
 
 from django.db import transaction
@@ -38,8 +38,6 @@ from operations.store.running import steps
 from operations.store.waiting import expiry
 from sekali import lazy
 from sekali.error_causes import causes_of
-
-T = TypeVar("T")
 
 
 def enqueued(operation: Any) -> list[dict[str, Any]]:
@@ -210,7 +208,7 @@ def drain(
 class _Run:
     """What has happened in one call of :func:`drain`."""
 
-    crashed: "_Crashes | None"
+    crashed: _Crashes | None
     has_attempts: bool = False
     #: By the id of each broken call: its error and that error's causes, each with its traceback.
     #: The end of an attempt removes the tracebacks from the errors.
@@ -304,7 +302,7 @@ class _TestSession(Session):
         # checked, between that statement and the commit.
         return False
 
-    def run(self, handler: Callable[[], T]) -> T:
+    def run[T](self, handler: Callable[[], T]) -> T:
         self.remember_settings()  # the test may have changed the connection's settings
         with wrapping_queries(self.db, self._autocommit) if self._depth else nullcontext():
             return super().run(self._running_hooks()(handler))

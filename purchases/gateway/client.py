@@ -100,6 +100,6 @@ class _TimeLimitedHTTPClient(stripe.HTTPClient):
 def _is_json(body: bytearray) -> bool:
     try:
         json.loads(body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True

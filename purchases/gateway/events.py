@@ -50,7 +50,7 @@ def read_event(body: bytes, signature: str, secrets: str) -> Event:
 def _is_signed(body: bytes, signature: str, secret: str) -> bool:
     try:
         stripe.WebhookSignature.verify_header(body, signature, secret, TOLERANCE)
-    except (stripe.SignatureVerificationError, TypeError, ValueError):
+    except stripe.SignatureVerificationError, TypeError, ValueError:
         # The library cannot compare what is not ASCII, or decode what is not UTF-8.
         return False
     return True

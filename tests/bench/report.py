@@ -39,7 +39,7 @@ class Result:
     #: Of the measured case and of its base, in those rounds.
     medians: list[float]
     #: For a rate, the same comparison of the CPU time. A rate flatters whoever leaves no core idle.
-    cpu: "Result | None" = None
+    cpu: Result | None = None
 
     @property
     def median(self):

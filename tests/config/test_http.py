@@ -353,7 +353,7 @@ def test_too_many_headers_are_refused(api: Client) -> None:
                 connection.sendall(b"X: %s\r\n" % (b"v" * 1000))
             while part := connection.recv(65536):
                 answer += part
-        except (ConnectionResetError, BrokenPipeError):
+        except ConnectionResetError, BrokenPipeError:
             return
     assert status_and_type(answer) == (431, "headers_too_large")
 

@@ -185,7 +185,7 @@ class Caller:
             try:
                 with Wire(self._url) as wire:
                     self._talk(wire, has_ended)
-            except (ConnectionError, EOFError):
+            except ConnectionError, EOFError:
                 # Nobody listens at this moment, or it went away with what nobody had accepted.
                 time.sleep(0.01)
 
@@ -196,7 +196,7 @@ class Caller:
             try:
                 send(wire, self._client, f"{self._number}-{self.accepted}")
                 answer = wire.answer()
-            except (ConnectionError, EOFError):
+            except ConnectionError, EOFError:
                 self.lost += answers > 0
                 raise
             assert answer.status == 202

@@ -46,7 +46,7 @@ class Wire:
         """Wait for the server: true when it closes the connection, false when it says more."""
         try:
             self._receive()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             return True
         return False
 

@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 class Line(TypedDict):
     price: Decimal
-    parts: "list[Line]"
+    parts: list[Line]
 
 
 @pytest.fixture

@@ -163,7 +163,7 @@ def refused_while(url: str, happens: Callable[[], object]) -> int:
         while not over.wait(0.05):
             try:
                 answers[str(status())] += 1
-            except (httpx.NetworkError, httpx.RemoteProtocolError):
+            except httpx.NetworkError, httpx.RemoteProtocolError:
                 answers["refused"] += 1
         return answers
 

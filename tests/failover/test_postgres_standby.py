@@ -37,7 +37,7 @@ class Pair:
         self._options = options
         self._opened = ExitStack()
 
-    def __enter__(self) -> "Pair":
+    def __enter__(self) -> Pair:
         with ExitStack() as opened:
             lab = self._lab
             self.primary = lab.postgres.copied("primary", lab.port(), self._options)

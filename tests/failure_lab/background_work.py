@@ -55,7 +55,7 @@ class BulkCaller(threading.Thread):
                     run_after=self._random.choice([None, timedelta(seconds=3)]),
                 ).enqueue_many([{}] * BATCH)
                 self.batches[scope] = True
-            except (Error, DatabaseUnavailable):
+            except Error, DatabaseUnavailable:
                 pass  # the checker allows all of this batch, or none
             finally:
                 connection.close()

@@ -58,7 +58,7 @@ def _enqueue(kind: str, payloads: list[dict[str, object]]) -> None:
     def is_enqueued() -> bool:
         try:
             enqueuer.enqueue_many(payloads)
-        except (Error, DatabaseUnavailable):  # another fault is under way
+        except Error, DatabaseUnavailable:  # another fault is under way
             connection.close()
             return False
         return True

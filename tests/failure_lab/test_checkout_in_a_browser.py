@@ -10,7 +10,7 @@ from playwright.sync_api import Error, expect
 
 from deploy.local import TREE
 from deploy.local.ports import HOST
-from tests.host.installation import WHEEL, HostProject, built_once, empty_environment, install
+from tests.host.installation import WHEEL, HostProject
 from tests.lab.chromium import browser, new_context, picture
 from tests.lab.processes import answers
 from tests.lab.waiting import wait_until
@@ -118,20 +118,10 @@ class BrowserCheckout:
         self.expect("Cart: empty")
 
 
-def newest_python(tmp_path_factory):
-    """Django has a middleware for the content security policy from 6.0."""
-
-    def build(directory):
-        lock = TREE / "deploy/requirements/newest.txt"
-        install(empty_environment(directory, "3.14"), "--require-hashes", "--no-deps", "-r", lock)
-
-    return built_once(tmp_path_factory, "newest", build) / "bin" / "python"
-
-
 @pytest.fixture
-def open_shop(lab, postgres, browser, tmp_path, tmp_path_factory):
+def open_shop(lab, postgres, browser, tmp_path):
     @contextmanager
-    def start(server, sessions, *, saves_always="", is_newest=False, is_protected="1"):
+    def start(server, sessions, *, saves_always="", is_protected="1"):
         for package in WHEEL:
             (tmp_path / package).symlink_to(TREE / package)
         env = {
@@ -141,10 +131,9 @@ def open_shop(lab, postgres, browser, tmp_path, tmp_path_factory):
             "SAVE_ALWAYS": saves_always,
             "PROTECTED": is_protected,
         }
-        python = newest_python(tmp_path_factory) if is_newest else sys.executable
         url = postgres.create(f"checkout_{tmp_path.name[-8:]}")
         with (
-            HostProject(lab, python, tmp_path, url, **env) as project,
+            HostProject(lab, sys.executable, tmp_path, url, **env) as project,
             psycopg.connect(url, autocommit=True) as database,
             new_context(browser) as context,
         ):
@@ -158,8 +147,8 @@ def open_shop(lab, postgres, browser, tmp_path, tmp_path_factory):
 @pytest.mark.parametrize("server", SERVERS)
 @pytest.mark.parametrize(
     ("sessions", "options"),
-    [("db", {}), ("cache", {"saves_always": "1"}), ("signed_cookies", {"is_newest": True})],
-    ids=["database", "cache, saved always", "cookies, newest Django"],
+    [("db", {}), ("cache", {"saves_always": "1"}), ("signed_cookies", {})],
+    ids=["database", "cache, saved always", "cookies"],
 )
 def test_each_form_counts_once(open_shop, server, sessions, options):
     with open_shop(server, sessions, **options) as shop:

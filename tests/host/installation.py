@@ -12,7 +12,6 @@ from urllib.parse import urlsplit
 
 from deploy.local import TREE
 from deploy.local.command import Command
-from deploy.local.servers.conda_forge import ensure_installed
 from tests.lab import timeouts
 from tests.lab.process import Process
 from tests.lab.processes import answers
@@ -97,14 +96,9 @@ def from_wheel(tmp_path_factory):
     return built_once(tmp_path_factory, "environment", build) / "bin" / "python"
 
 
-def empty_environment(directory, version=None):
-    """Return its Python. Another version than ours comes from conda-forge."""
-    base = sys.executable
-    if version not in (None, sysconfig.get_python_version()):
-        prefix = TREE / ".local" / f"python{version.replace('.', '')}"
-        ensure_installed(prefix, [f"python {version}.*", "python-gil"])
-        base = prefix / "bin" / "python"
-    run(base, "-m", "venv", "--without-pip", directory)
+def empty_environment(directory):
+    """Return its Python."""
+    run(sys.executable, "-m", "venv", "--without-pip", directory)
     return directory / "bin" / "python"
 
 

@@ -27,10 +27,10 @@ from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-#: The Python, and more arguments of the installer. Only what is named there counts as direct.
+#: More arguments of the installer. Only what is named there counts as direct.
 VERSIONS = {
-    "oldest": ("3.11", ["--resolution=lowest-direct", *PROJECT["dependencies"]]),
-    "newest": ("3.14", ["--refresh", "Django>=6.1"]),
+    "oldest": ["--resolution=lowest-direct", *PROJECT["dependencies"]],
+    "newest": ["--refresh"],
 }
 SERVERS = {
     "gunicorn": "-m gunicorn shop.wsgi --bind 127.0.0.1:{port}",
@@ -157,10 +157,9 @@ def installed(lab, tmp_path_factory):
     def make(name):
         directory, source = tmp_path_factory.mktemp(name), None
         if name in VERSIONS:
-            version, arguments = VERSIONS[name]
-            python = empty_environment(directory / "environment", version)
+            python = empty_environment(directory / "environment")
             source = git_url(directory) if name == "newest" else wheel(tmp_path_factory).as_uri()
-            install(python, f"sekali @ {source}", *arguments)
+            install(python, f"sekali @ {source}", *VERSIONS[name])
         else:
             python = from_wheel(tmp_path_factory)
         path = shutil.copytree(Path(__file__).parent / "project", directory / "project")

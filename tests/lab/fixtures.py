@@ -67,7 +67,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item: pytest.Item) -> Generator[None, None, None]:
+def pytest_runtest_teardown(item: pytest.Item) -> Generator[None]:
     """Django's flush also deletes what the migrations have stored, such as groups."""
     marker = item.get_closest_marker("django_db")
     commits = "transactional_db" in item.fixturenames or (

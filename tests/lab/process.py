@@ -25,7 +25,7 @@ class Process:
         launcher: Launcher,
         command: Command,
         log: Path,
-        is_ready: Callable[["Process"], bool] | None = None,
+        is_ready: Callable[[Process], bool] | None = None,
     ) -> None:
         self.command = command
         self.log = log

@@ -162,7 +162,7 @@ class Proxy:
             for pump in (self._pump_requests, self._pump_replies):
                 self._start(pump, link)
 
-    def _pump_requests(self, link: "_Link") -> None:
+    def _pump_requests(self, link: _Link) -> None:
         for chunk in _chunks(link.client):
             if self._delay and self._closed.wait(self._delay):
                 break
@@ -178,7 +178,7 @@ class Proxy:
                     break
         link.reset()
 
-    def _pump_replies(self, link: "_Link") -> None:
+    def _pump_replies(self, link: _Link) -> None:
         for chunk in _chunks(link.server):
             if link.resets_on_reply:
                 break

@@ -142,7 +142,7 @@ class Node:
     def is_ready(self) -> bool:
         try:
             connection = connect(self.url, timeout_s=2)
-        except (OSError, amqp.AMQPError):
+        except OSError, amqp.AMQPError:
             return False
         connection.close()
         return True

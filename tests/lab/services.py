@@ -127,7 +127,7 @@ class PostgresServer(Server):
 
     def copied(
         self, name: str, port: int, options: Mapping[str, str], *, follows_through: int = 0
-    ) -> "PostgresServer":
+    ) -> PostgresServer:
         """Another server with a copy of all data, which does not run yet.
 
         :param options: server settings
@@ -152,7 +152,7 @@ class PostgresServer(Server):
         )
         return copy
 
-    def without_data(self, name: str, port: int, options: Mapping[str, str]) -> "PostgresServer":
+    def without_data(self, name: str, port: int, options: Mapping[str, str]) -> PostgresServer:
         """Another server for a copy of the data, which somebody puts into its ``cluster``."""
         source = self._embedded()
         data = private_directory(self.log.parent / f"{name}-{port}", source.account)

@@ -47,7 +47,7 @@ def test_a_savepoint_ends_only_the_callbacks_that_ask_for_that():
     before, inside, lasting = [], [], []
     with transaction.atomic():
         on_end(connection, before.append, with_savepoint=True)
-        savepoint = transaction.savepoint()
+        savepoint = transaction.savepoint_create()
         with transaction.atomic():
             on_end(connection, inside.append, with_savepoint=True)
             on_end(connection, lasting.append)

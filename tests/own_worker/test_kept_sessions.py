@@ -110,7 +110,7 @@ def test_a_task_sees_what_it_sees_on_plain_celery_whatever_the_last_one_has_done
 
 @pytest.mark.usefixtures("cold_starts")
 @pytest.mark.release
-@pytest.mark.parametrize("pin", ["==3.3.11", "<3.3", ">=3.3"])
+@pytest.mark.parametrize("pin", ["==3.3.6", ">=3.3"])
 def test_sessions_are_kept_with_other_versions_of_psycopg(shop_with, other, tmp_path, pin):
     """The private function that logs in differs between them."""
     run(*PIP, "install", "--target", folder := tmp_path / "other", f"psycopg[binary]{pin}")

@@ -41,7 +41,7 @@ class Market:
     pieces: int
 
     @classmethod
-    def opened(cls, sandbox: SandboxControls, pieces: int = 10) -> "Market":
+    def opened(cls, sandbox: SandboxControls, pieces: int = 10) -> Market:
         """Needs an empty database and an empty ledger."""
         product = Product.objects.create(
             sku=SKU, name="A thing", price_minor=PRICE, currency="eur", available=pieces

@@ -10,8 +10,6 @@ from tests.operations.running.attempts.running import failures
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 
-#: From Python 3.14 on, annotations are lazy without it.
-FUTURE = "from __future__ import annotations\n" if sys.version_info < (3, 14) else ""
 PROGRAM = """
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, TypedDict
@@ -54,10 +52,11 @@ pack.enqueue([{"sizes": (1, 2), "note": "a"}], [Box(1, "b")], 3)
 
 
 @pytest.mark.django_db
-def test_a_program_with_such_names_runs(monkeypatch):
+@pytest.mark.parametrize("future", ["", "from __future__ import annotations"])
+def test_a_program_with_such_names_runs(monkeypatch, future):
     module = ModuleType("lazy_program")
     monkeypatch.setitem(sys.modules, module.__name__, module)
-    exec(FUTURE + PROGRAM, vars(module))  # noqa: S102
+    exec(future + PROGRAM, vars(module))  # noqa: S102
     testing.drain()
     expected = [{"sizes": [1, 2], "note": "a"}], [module.Box(1, "b")], 3
     assert module.told == [expected], failures()

@@ -27,7 +27,7 @@ def paths_in(page):
 def is_broken(path):
     try:
         resolve_name(path)
-    except (ImportError, AttributeError):
+    except ImportError, AttributeError:
         return not OTHER_NAME.fullmatch(path)
     return False
 

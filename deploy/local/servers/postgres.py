@@ -196,6 +196,6 @@ class Postgres:
             process = psutil.Process(int(file.read_text().split("\n", 1)[0]))
             if process.cwd() == str(self._cluster.resolve()):
                 return
-        except (psutil.Error, ValueError):
+        except psutil.Error, ValueError:
             pass
         file.unlink()

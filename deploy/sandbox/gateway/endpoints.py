@@ -217,7 +217,7 @@ def _authenticate(request: Request) -> None:
     if scheme.lower() == "basic":
         try:
             key = base64.b64decode(key, validate=True).decode().partition(":")[0]
-        except (binascii.Error, UnicodeDecodeError):
+        except binascii.Error, UnicodeDecodeError:
             key = ""
     elif scheme.lower() != "bearer":
         key = ""

@@ -11,7 +11,7 @@ _BACKENDS: dict[str, Backend] = {"valkey": ValkeyBackend(), "postgres": Postgres
 _IN_MEMORY = MemoryBackend()
 
 
-def backend_for(choice: "Backend | str | None") -> Backend:
+def backend_for(choice: Backend | str | None) -> Backend:
     """Return the backend with this name, or ``SEKALI_LOCKS_BACKEND`` for None.
 
     A backend object is returned as it is. An unknown name raises :class:`ValueError`.

@@ -54,5 +54,5 @@ def sent_at_of(header: object) -> datetime | None:
     try:
         # Convert to UTC, since PostgreSQL does not accept every time in every time zone.
         return datetime.fromisoformat(str(header)).astimezone(UTC)
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None

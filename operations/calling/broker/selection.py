@@ -6,14 +6,12 @@ dispatcher wakes it.
 
 import os
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from sekali import lazy
 from sekali.conf import conf
 from sekali.in_memory import is_in_memory
-
-if TYPE_CHECKING:
-    from operations.calling.broker.interface import Broker
+lazy from operations.calling.broker.interface import Broker
 
 _applications = lazy.function("operations.store.accepting.deployments:list_applications")
 _memory_broker = lazy.function("operations.calling.broker.memory:MemoryBroker")
@@ -21,13 +19,13 @@ _memory_broker = lazy.function("operations.calling.broker.memory:MemoryBroker")
 #: Returns whether an application of the project is suitable. ``operations/apps.py`` sets this.
 carries_wake_ups: Callable[[Any], bool] = lambda _: False  # noqa: E731
 #: Returns the broker of an application, or of Sekali's own for None. ``apps.py`` sets this too.
-broker_of: "Callable[[Any], Broker]" = lambda _: _memory_broker("memory://")  # noqa: E731
+broker_of: Callable[[Any], Broker] = lambda _: _memory_broker("memory://")  # noqa: E731
 #: In a worker that knows the operations, that worker's application.
 worker_application: Any = None
 
 #: The brokers, by process id and by what the choice depends on. A forked child keeps its parent's
 #: entry as well, because deleting that entry would shut down the parent's connections.
-_brokers: dict[tuple[object, ...], "Broker"] = {}
+_brokers: dict[tuple[object, ...], Broker] = {}
 
 
 def application() -> Any:
@@ -35,7 +33,7 @@ def application() -> Any:
     return next(filter(carries_wake_ups, _applications()), None)
 
 
-def get_broker() -> "Broker":
+def get_broker() -> Broker:
     """Return this process's broker. A forked child gets its own, as sockets cannot be shared."""
     url = conf.BROKER_URL
     key = os.getpid(), url, conf.is_given("BROKER_URL"), worker_application, *_applications()

@@ -39,7 +39,7 @@ class Locked(SimpleNamespace):
         raise NotImplementedError
 
     @staticmethod
-    def record(outcomes: Sequence["Outcome"]) -> None:
+    def record(outcomes: Sequence[Outcome]) -> None:
         """Write each outcome to its schedule's row. All the schedules must be of this class."""
         raise NotImplementedError
 

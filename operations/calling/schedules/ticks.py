@@ -189,7 +189,7 @@ def _outcome_of(error: Exception, row: Locked) -> Outcome:
     try:
         next_at = row.following_tick()
     # This host's time zone data may be too old to know the schedule's zone.
-    except (LookupError, StopIteration):
+    except LookupError, StopIteration:
         return _postponed(row, "The dispatcher cannot compute the next run.")
     return Outcome(row, next_at, next_at, problem=problem)
 

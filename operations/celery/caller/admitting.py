@@ -61,7 +61,7 @@ def ask(task: Any, options: dict[str, Any], memory: many_calls.Memory) -> Admiss
     try:
         kind = declaration.kind_of(task)
         owner = owner_id(options.get("owner"))
-    except (ImproperlyConfigured, ValueError):
+    except ImproperlyConfigured, ValueError:
         return None  # the same error is raised later, when the call is made
     now = time.monotonic()
     memory.questions += 1

@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import Callable
 from concurrent.futures import wait
-from typing import Any, TypeVar
+from typing import Any
 
 from asgiref.sync import AsyncToSync, SyncToAsync
 from django.db import DEFAULT_DB_ALIAS, connection, connections
@@ -18,8 +18,6 @@ from operations.calling.middleware import chain
 from operations.running.attempts import awaiting, event_loop
 from operations.store.database import forks, left_loop
 
-T = TypeVar("T")
-
 #: Seconds to wait until the thread of an ``async def`` handler's attempt takes a query. The wait is
 #: limited because that thread may itself be waiting for the blocked event loop.
 PATIENCE = 10
@@ -28,7 +26,7 @@ PATIENCE = 10
 _FOR_POOL = 0.005
 
 
-def query(function: Callable[[], T]) -> T:
+def query[T](function: Callable[[], T]) -> T:
     """Call a function that makes queries, and return its result.
 
     In an event loop, the function usually runs on another thread. The loop is blocked meanwhile, as
@@ -53,7 +51,7 @@ def query(function: Callable[[], T]) -> T:
     return _on_new_thread(function)
 
 
-async def _in_loop(function: Callable[[], T]) -> T:
+async def _in_loop[T](function: Callable[[], T]) -> T:
     return query(function)
 
 
@@ -81,7 +79,7 @@ def _has_transaction_in_loop() -> bool:
     return bool(os.environ.get("DJANGO_ALLOW_ASYNC_UNSAFE")) and connection.in_atomic_block
 
 
-def _on_new_thread(function: Callable[[], T]) -> T:
+def _on_new_thread[T](function: Callable[[], T]) -> T:
     def run() -> T:
         with forks.avoiding_full_pool(_FOR_POOL):
             return function()
@@ -89,7 +87,7 @@ def _on_new_thread(function: Callable[[], T]) -> T:
     return side_thread.start(run).result()
 
 
-def _on_own_thread(function: Callable[[], T]) -> T:
+def _on_own_thread[T](function: Callable[[], T]) -> T:
     """Call the function on the attempt's thread, which waits in ``async_to_sync()``, if possible.
 
     That thread has the attempt's transaction and its tenant.

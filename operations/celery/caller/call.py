@@ -26,7 +26,7 @@ from operations.observability import logs, traces
 
 #: A function that gets each call of this context before the call is stored. A ``SubmitView`` uses
 #: it to give the request's idempotency key to the call.
-before_storing: ContextVar["Callable[[OutgoingCall], None] | None"] = ContextVar(
+before_storing: ContextVar[Callable[[OutgoingCall], None] | None] = ContextVar(
     "before_storing", default=None
 )
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
 from itertools import groupby
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import connection
 
@@ -23,7 +23,6 @@ from operations.observability import logs
 from operations.store.database.dedicated import dedicated
 
 log = logs.get_logger(__name__)
-T = TypeVar("T")
 
 #: The most calls, and about the most bytes of their bodies, that are held at once.
 MOST_CALLS, MOST_BYTES = 1_000, 4_000_000
@@ -221,7 +220,7 @@ def _store(group: Group, producer: Any) -> None:
                 blocking.query(partial(storing.store, calls, producer))
 
 
-def once(question: Callable[..., T], *about: Any) -> T:
+def once[T](question: Callable[..., T], *about: Any) -> T:
     """Return ``question(*about)``, cached while the current group is being sent.
 
     This is for functions that read Celery's configuration, which is slow.

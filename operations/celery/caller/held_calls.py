@@ -46,7 +46,7 @@ class HeldCalls:
         """
         try:
             yield
-        except (NotAccepting, QuotaUsedUp):
+        except NotAccepting, QuotaUsedUp:
             self._release()
             raise
         else:

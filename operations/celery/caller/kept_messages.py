@@ -55,7 +55,7 @@ class KeptMessages:
             not is_freed or lazy.is_instance(self.backend, "celery.backends.rpc:RPCBackend")
         )
 
-    def for_publishing(self) -> "KeptMessages":
+    def for_publishing(self) -> KeptMessages:
         """Return a copy with only the events and the subscription, for a call that is stored."""
         copy = KeptMessages(self.app, self.is_drained, None)
         copy.backend, copy.events = self.backend, self.events

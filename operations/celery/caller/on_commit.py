@@ -67,7 +67,7 @@ def apply_async(original: Callable[[], Any], task: Any, given: Any, options: Any
     db.on_commit(call)
 
 
-def _admit(db: Any, call: "_CallOnCommit") -> None:
+def _admit(db: Any, call: _CallOnCommit) -> None:
     """If the call will be rejected, raise that error now, where the caller can catch it and go on.
 
     A call that may be rejected is stored at once, because only storing it decides that. For
@@ -91,7 +91,7 @@ def store_calls_with_ids(task_ids: Iterable[Any]) -> None:
         _store_early(db, [call for call in _calls_on_commit(db) if call.chosen_id() in wanted])
 
 
-def _store_early(db: Any, calls: list["_CallOnCommit"]) -> None:
+def _store_early(db: Any, calls: list[_CallOnCommit]) -> None:
     if calls and database.transaction_takes_calls():
         for call in calls:
             call.store_early(db)
@@ -126,7 +126,7 @@ def store_calls_on_commit(db: Any) -> None:
         call.ignore_changes()
 
 
-def _store_unique(calls: list["_CallOnCommit"]) -> None:
+def _store_unique(calls: list[_CallOnCommit]) -> None:
     """Store ``unique`` calls in the order of their values, so that no two commits block each other.
 
     Calls with the same value keep their order, since a debounced call gets the last arguments. The
@@ -168,7 +168,7 @@ def _pack(hooks: list[Any]) -> None:
             first.pack_with(others)
 
 
-def _calls_on_commit(db: Any) -> list["_CallOnCommit"]:
+def _calls_on_commit(db: Any) -> list[_CallOnCommit]:
     """Return the hooks of the transaction's ``delay_on_commit()`` calls.
 
     Django has already removed those of a savepoint that was rolled back.
@@ -318,7 +318,7 @@ class _CallOnCommit(PublishingHook):
             if self._is_made():
                 return
             self._apply_in_transaction(held)
-        except (NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded):
+        except NotAccepting, QuotaUsedUp, SoftTimeLimitExceeded:
             self._forget()
             # Prevent the commit. The transaction can be tried again, but after a commit the call
             # would be lost.
@@ -356,7 +356,7 @@ class _CallOnCommit(PublishingHook):
         is_stored = self._made_with is _FINAL and self._hooks and not self._error
         return bool(is_stored) and all(map(uncommitted.can_be_packed, self._hooks))
 
-    def pack_with(self, others: Sequence["_CallOnCommit"]) -> None:
+    def pack_with(self, others: Sequence[_CallOnCommit]) -> None:
         """Compress this call and the others into this hook, and free the arguments of all."""
         calls = self, *others
         packed = Packed([hook for call in calls for hook in call.publishers()])

@@ -6,7 +6,7 @@ lose or repeat work, the messages go out as *unconfirmed*, and a worker stores e
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from typing import Any, TypeVar
+from typing import Any
 
 from operations.celery.caller import left_out
 from operations.celery.caller.call import OutgoingCall
@@ -20,13 +20,12 @@ from operations.store.accepting import new_rows
 from operations.store.database import DatabaseUnavailable
 
 log = logs.get_logger(__name__)
-T = TypeVar("T")
 
 _MASKS = {"argsrepr", "kwargsrepr"}
 _is_after_commit = ContextVar("is_after_commit", default=False)
 
 
-def after_commit(callback: Callable[[], T]) -> T:
+def after_commit[T](callback: Callable[[], T]) -> T:
     """Run ``on_commit`` callbacks. An error from their calls could no longer undo the commit."""
     token = _is_after_commit.set(True)
     try:

@@ -42,14 +42,14 @@ class PackedCall:
     ticket: Ticket | None
     #: ``times[place]`` holds ``publish_by``. That value may change before the commit, so it is kept
     #: outside the compressed data.
-    times: "array[float]"
+    times: array[float]
     place: int
     is_new: bool = True
     is_published: bool = False
     needs_probe: bool = False
 
     @classmethod
-    def of(cls, call: "AnyCall", times: "array[float]") -> "PackedCall":
+    def of(cls, call: AnyCall, times: array[float]) -> PackedCall:
         times.append(call.publish_by if call.ticket else math.inf)
         about = call.task, call.kind, call.id, call.message, call.kept.for_publishing(), call.cause
         return cls(*about, call.queue, call.deployment, call.ticket, times, len(times) - 1)

@@ -25,7 +25,7 @@ class PublishingHook:
         #: Whether an earlier hook has already published this hook's calls.
         self.is_done = False
 
-    def ready_hooks(self) -> "Sequence[Uncommitted] | None":
+    def ready_hooks(self) -> Sequence[Uncommitted] | None:
         """Return the objects with this ``on_commit`` callback's calls, to publish them in a batch.
 
         An earlier callback publishes that batch. Return None if this callback has more to do than
@@ -33,7 +33,7 @@ class PublishingHook:
         """
         raise NotImplementedError
 
-    def publish_with_following(self, own: "Sequence[Uncommitted]") -> None:
+    def publish_with_following(self, own: Sequence[Uncommitted]) -> None:
         hooks, hook = list(own), self.following
         while hook and (ready := hook.ready_hooks()) is not None:
             hooks += ready
@@ -73,7 +73,7 @@ class Uncommitted(PublishingHook, rollbacks.WatchedHook):
             #: wraps that method to prepare the calls for publishing.
             self.needs_djangos_commit = True
 
-    def ready_hooks(self) -> "Sequence[Uncommitted]":
+    def ready_hooks(self) -> Sequence[Uncommitted]:
         return [self]
 
     def __call__(self) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from operations.celery.calls import running, signatures
 from operations.celery.calls.message import request_id_of
@@ -19,9 +19,7 @@ from operations.formats.stored_call import StoredCall
 from operations.formats.task_ids import operation_id_of
 from operations.store.database import fetch_one
 from sekali.context_values import holding
-
-if TYPE_CHECKING:
-    from operations.running.attempts.claim import Claim
+lazy from operations.running.attempts.claim import Claim
 
 #: Tells whether a call must not run because its parent was cancelled or its canvas was stopped. The
 #: call's own row is excluded, because a replacement has the task id of its parent. A chord's body
@@ -120,7 +118,7 @@ def canvas_id(root: Any, options: Mapping[str, Any]) -> str | None:
     return request_id_of(str(id)) if id else None
 
 
-def follows_stopped(claim: "Claim", request: Mapping[str, Any]) -> bool:
+def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:
     """Return whether an operator has cancelled the call before this link, or its whole canvas.
 
     A call that the cancelled task has made in its own code is stopped only with the whole canvas.

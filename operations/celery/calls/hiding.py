@@ -197,7 +197,7 @@ def _mask(stored: StoredCall, header: str) -> dict[Any, Any] | None:
         return None
     try:
         values = ast.literal_eval(str(text)[:_LONGEST_MASK])
-    except (SyntaxError, ValueError, TypeError, MemoryError, RecursionError):
+    except SyntaxError, ValueError, TypeError, MemoryError, RecursionError:
         return {}
     if isinstance(values, list | tuple):
         return dict(enumerate(values))

@@ -59,7 +59,7 @@ class Message:
     loops_over: str = ""
 
     @classmethod
-    def of(cls, app: Any, body: Any, published: dict[str, Any], queue: str) -> "Message":
+    def of(cls, app: Any, body: Any, published: dict[str, Any], queue: str) -> Message:
         """Build a message from the arguments of ``Producer.publish()``.
 
         :raises kombu.exceptions.EncodeError: the serializer does not know a type
@@ -95,7 +95,7 @@ class Message:
         return message
 
     @classmethod
-    def received(cls, app: Any, received: Any, queue: str) -> "Message":
+    def received(cls, app: Any, received: Any, queue: str) -> Message:
         """Build a message from one that a worker has received, without Sekali's own header."""
         headers = {name: each for name, each in received.headers.items() if name != OWN}
         known = (received.properties or {}) | (received.delivery_info or {})
@@ -114,7 +114,7 @@ class Message:
         )
 
     @classmethod
-    def stored(cls, task: Any, payload: dict[str, Any]) -> "Message":
+    def stored(cls, task: Any, payload: dict[str, Any]) -> Message:
         """Build a message from a stored call's payload."""
         call = StoredCall(payload)
         request = call.headers()

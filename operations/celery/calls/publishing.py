@@ -86,7 +86,7 @@ class Ticket:
         return header | {"id": str(self.id), "sent": repr(self.sent), "epoch": self.epoch}
 
     @classmethod
-    def read(cls, headers: Any) -> "Ticket | None":
+    def read(cls, headers: Any) -> Ticket | None:
         """Return the ticket in these headers, or None if they have no valid ticket."""
         if not (header := (headers or {}).get(OWN)):
             return None
@@ -123,7 +123,7 @@ class Unconfirmed:
         return {name: value for name, value in header.items() if value} | {"values": values}
 
     @classmethod
-    def read(cls, headers: Any) -> "Unconfirmed | None":
+    def read(cls, headers: Any) -> Unconfirmed | None:
         with suppress(KeyError, TypeError, ValueError, AttributeError):
             header = headers[OWN]
             id, values = uuid.UUID(header["unconfirmed"]), json.loads(header.get("values", "{}"))

@@ -3,19 +3,17 @@
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from celery import current_app
 
 from operations.celery.calls import addresses
 from operations.running.dispatch import helper_threads
 
-T = TypeVar("T")
-
 BROKER, BACKEND, BOTH = "the broker", "the result backend", "the broker and the result backend"
 
 
-def run(servers: str, step: Callable[[], T]) -> T | None:
+def run[T](servers: str, step: Callable[[], T]) -> T | None:
     """Call ``helper_threads.run()``, and give the step this thread's current application."""
     set_current = current_app.set_current
 
@@ -26,7 +24,7 @@ def run(servers: str, step: Callable[[], T]) -> T | None:
     return helper_threads.run(servers, with_current_app)
 
 
-def run_by_app(
+def run_by_app[T](
     servers: str, step: Callable[[list[T]], object], work: Iterable[tuple[Any, T]]
 ) -> None:
     """Group the items by their task's Celery application, and call ``step`` with each group.

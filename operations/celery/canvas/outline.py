@@ -80,7 +80,7 @@ class Box:
     """
 
     name: str
-    after: list["Box"]
+    after: list[Box]
     calls: list[CallRow] = field(default_factory=list)
     unsent: int = 0
 
@@ -136,7 +136,7 @@ class Outline:
             self._add_unsent()
 
     @classmethod
-    def of(cls, operation: Operation) -> "Outline | None":
+    def of(cls, operation: Operation) -> Outline | None:
         """Return the outline of a call's canvas, or None if it is linked to no other call."""
         canvas = canvas_of(operation)
         outline = cls(canvas) if canvas else None

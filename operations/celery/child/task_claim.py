@@ -7,7 +7,7 @@ a cancellation are not failures, so they are raised as a ``BaseException``.
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from celery import current_task
 
@@ -19,9 +19,6 @@ from operations.errors import ClaimLost
 from operations.running.attempts.claim import Claim
 from operations.running.attempts.running_job import RunningJob
 from operations.store.running import steps
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class Abandoned(BaseException):
@@ -64,12 +61,14 @@ class _StoredClaim(CurrentClaim):
     def __init__(self, claim: Claim, run: running.Run | None) -> None:
         self._claim, self._run = claim, run
 
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def step[**P, T](
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         self._check_declared()
         with self._hiding_loss():
             return self._claim.step(name, function, *args, **kwargs)
 
-    def call(self, name: str, function: Callable[[str], T], /) -> T:
+    def call[T](self, name: str, function: Callable[[str], T], /) -> T:
         self._check_declared()
         with self._hiding_loss():
             return self._claim.call(name, function)

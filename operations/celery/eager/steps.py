@@ -9,7 +9,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, ParamSpec, TypeVar, cast
+from typing import Any, cast
 
 from celery import current_task
 from celery.exceptions import Retry
@@ -24,9 +24,6 @@ from operations.running.attempts.caught_errors import CaughtErrors
 from operations.running.attempts.step_rules import key_of_step, stored_result, used_twice
 from operations.store.running import steps, stored_errors
 from operations.store.running.steps import Checkpoint
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass
@@ -73,7 +70,7 @@ class EagerClaim(CurrentClaim):
         with suppress(Exception):  # ``apply()`` takes any object, such as an open file
             self.arguments = deepcopy({"args": request.args, "kwargs": request.kwargs})
 
-    def run(self, function: Callable[[], T]) -> T:
+    def run[T](self, function: Callable[[], T]) -> T:
         """Run the task's function with this claim."""
         token = eager_claim.set(self._unless_nested)
         try:
@@ -87,10 +84,12 @@ class EagerClaim(CurrentClaim):
         finally:
             eager_claim.reset(token)
 
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def step[**P, T](
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         return cast("T", self._once(name, "step", function, partial(function, *args, **kwargs)))
 
-    def call(self, name: str, function: Callable[[str], T], /) -> T:
+    def call[T](self, name: str, function: Callable[[str], T], /) -> T:
         return cast(
             "T", self._once(name, "call", function, lambda: function(key_of_step(self._id, name)))
         )

@@ -85,7 +85,7 @@ class TaskEndpoint:
             f"real broker's URL without eager mode. {STORE_IN_TESTS}"
         )
 
-    def submission(self, **fields: Any) -> "TaskSubmission":
+    def submission(self, **fields: Any) -> TaskSubmission:
         """Return the submission of one request, with these fields of :class:`Submission`."""
         if why := self.why_not_stored():
             raise ImproperlyConfigured(why)

@@ -7,15 +7,13 @@ another once a worker reads that queue.
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from operations.calling.broker import Broker, BrokerUnavailable
 from operations.calling.broker.messages import BODY, Outgoing, queue_name
 from operations.celery.calls import addresses, connections, publishing
 from operations.celery.pulling import celery_settings, own_application
 from sekali.conf import conf
-
-T = TypeVar("T")
 
 #: The brokers on which a new queue costs nothing, and needs no entry in the project's settings.
 _SCHEMES = ("redis", "sentinel", "amqp")
@@ -56,7 +54,7 @@ class CeleryBroker(Broker):
     def ping(self) -> None:
         self._use(_ping)
 
-    def _use(self, function: Callable[[Any], T]) -> T:
+    def _use[T](self, function: Callable[[Any], T]) -> T:
         """Call the function with a producer that no other thread uses meanwhile.
 
         The broker may have closed a kept connection, so its error is followed by one more try.
@@ -82,7 +80,7 @@ class CeleryBroker(Broker):
         )
         return producer, closing
 
-    def _call(self, function: Callable[[Any], T], producer: Any, closing: ExitStack) -> T:
+    def _call[T](self, function: Callable[[Any], T], producer: Any, closing: ExitStack) -> T:
         try:
             publishing.keep_client(producer.channel)
             result = function(producer)

@@ -98,7 +98,7 @@ def _fingerprint(target: list[Any], content: Digest) -> str:
         return _hash_of_list(target, [content])
     try:
         return _hash_of_list(target, content.to_pieces(content.body))
-    except (ValueError, RecursionError):  # Hash the raw bytes, and let the view reject the body.
+    except ValueError, RecursionError:  # Hash the raw bytes, and let the view reject the body.
         return _hash_of_list(target, [content.by_bytes()])
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Collection
 from dataclasses import replace
 from functools import partial, wraps
-from typing import Any, TypedDict, TypeVar, Unpack, overload
+from typing import Any, TypedDict, Unpack, overload
 
 from django.http import HttpRequest
 from rest_framework.views import APIView
@@ -11,8 +11,6 @@ from rest_framework.views import APIView
 from operations.http.idempotency import dispatching, misuse, ninja
 from operations.http.idempotency.options import ATTRIBUTE, INSIDE_DRF, Options
 from operations.http.idempotency.schema import SchemaWithKey
-
-View = TypeVar("View", bound=Callable[..., Any])
 
 
 class _Given(TypedDict, total=False):
@@ -27,9 +25,9 @@ class _Given(TypedDict, total=False):
 
 
 @overload
-def idempotent(view: View, /, **options: Unpack[_Given]) -> View: ...
+def idempotent[View: Callable[..., Any]](view: View, /, **options: Unpack[_Given]) -> View: ...
 @overload
-def idempotent(**options: Unpack[_Given]) -> Callable[[View], View]: ...
+def idempotent[View: Callable[..., Any]](**options: Unpack[_Given]) -> Callable[[View], View]: ...
 def idempotent(view: Any = None, /, **options: Unpack[_Given]) -> Any:
     """Make a view of DRF, Django or Django Ninja safe to resend.
 

@@ -32,7 +32,7 @@ class Visitor(NamedTuple):
     is_known: bool = True
 
     @classmethod
-    def guest(cls, csrf_secret: str, key: str, token: str) -> "Visitor":
+    def guest(cls, csrf_secret: str, key: str, token: str) -> Visitor:
         is_from_tag = form_tokens.is_rendered(key)
         if not csrf_secret:
             return cls() if key and not is_from_tag else cls(uuid.uuid4().hex, is_known=False)

@@ -187,7 +187,7 @@ def is_too_large(response: Any) -> bool:
     return bool(response.streaming or (is_rendered and len(response.content) > BODY_LIMIT))
 
 
-def take(incoming: Incoming) -> "TakenKey | StoredResponse":
+def take(incoming: Incoming) -> TakenKey | StoredResponse:
     """Take a new key, or return the row of a known key.
 
     For a form, the returned row has the database's current time in ``read_at``.
@@ -219,7 +219,7 @@ def is_busy(first: Any) -> bool:
     return bool(first.busy_until and first.busy_until > first.read_at)
 
 
-def _insert(incoming: Incoming) -> "TakenKey | None":
+def _insert(incoming: Incoming) -> TakenKey | None:
     identity = incoming.identity
     caller, credentials = (values[0] for values in identity.caller_columns)
     # A form's token tells guests apart, and a proxy may change a browser's ``Authorization``.

@@ -47,8 +47,8 @@ _SESSION_PREFIX = "django.contrib.sessions."
 #: The views that this process has warned of.
 _warned: set[Hashable] = set()
 #: The patches of the active :func:`reviewing` block. The list is empty outside such a block.
-_blocks: list["_Patches"] = []
-_watch: ContextVar["_Watch | None"] = ContextVar("watch", default=None)
+_blocks: list[_Patches] = []
+_watch: ContextVar[_Watch | None] = ContextVar("watch", default=None)
 
 
 @contextmanager

@@ -24,7 +24,7 @@ class ViewCall:
         self._has_row = False
 
     @property
-    def earlier(self) -> dict[int, "ViewCall"]:
+    def earlier(self) -> dict[int, ViewCall]:
         """The request's calls that have responded, by their numbers."""
         return dict(vars(self._request).get(_CALLS, {}))
 

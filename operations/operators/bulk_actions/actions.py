@@ -349,7 +349,7 @@ class _OnLetters(Action):
                 self._decide(item, item.letter, author, reason)
             except CannotReplay as refusal:
                 item.skip(str(refusal))
-            except (OperationalError, InterfaceError):
+            except OperationalError, InterfaceError:
                 raise
             except Exception as error:  # one broken dead letter must not stop the others
                 about = {"letter": item.id, "run": author.run}

@@ -115,7 +115,7 @@ class CallFilter:
         return {name: value for name, value in values.items() if value}
 
     @classmethod
-    def of(cls, run: ReplayRun) -> "CallFilter":
+    def of(cls, run: ReplayRun) -> CallFilter:
         """Read the filter of a stored bulk action on calls."""
         data = run.selection or {}
         values = {**data, "kinds": tuple(data.get("kinds", ()))}

@@ -95,17 +95,17 @@ class LetterFilter:
         calls = call_filter.with_ids(self._compared.mixed)
         return set(self._candidates().filter(operation__in=calls).values_list("pk", flat=True))
 
-    def up_to_now(self) -> "LetterFilter":
+    def up_to_now(self) -> LetterFilter:
         """Return a copy of the filter that leaves out dead letters created from now on."""
         return replace(self, newest=DeadLetter.objects.aggregate(last=Max("pk"))["last"] or 0)
 
-    def first(self, count: int) -> "LetterFilter":
+    def first(self, count: int) -> LetterFilter:
         """Return a copy of the filter that matches only the oldest ``count`` dead letters."""
         whole = self.letters().exclude(pk__in=self.mixed())  # bulk actions skip partial matches
         oldest = whole.order_by("pk").values_list("pk", flat=True)[:count]
         return replace(self, newest=max(oldest, default=0), at_most=count)
 
-    def with_meant_text(self) -> "LetterFilter":
+    def with_meant_text(self) -> LetterFilter:
         """Return a copy with straight quotes in ``text``, unless the curly ones find a match."""
 
         def is_found(text: str) -> bool:

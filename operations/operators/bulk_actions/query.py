@@ -34,7 +34,7 @@ class Selection:
     payload: Payload | None = None
 
     @classmethod
-    def of(cls, chosen: Filter, *, limit: int | None = None, **options: Any) -> "Selection":
+    def of(cls, chosen: Filter, *, limit: int | None = None, **options: Any) -> Selection:
         if isinstance(chosen, CallFilter):
             return cls(chosen, None, limit, **options)
         letters = chosen.first(limit) if limit else chosen

@@ -155,7 +155,7 @@ def run_all_again(
     for id in ids:
         try:
             new = new_ids.get(id) or _repeat(olds.get(id), successors.get(id), successes, copies)
-        except (OperationalError, InterfaceError):
+        except OperationalError, InterfaceError:
             raise
         except Exception as error:  # noqa: BLE001  (one that always fails must not stop the others)
             outcomes.append(error)

@@ -26,7 +26,7 @@ class Call:
     operation: Operation
 
     @classmethod
-    def of(cls, operation: Operation | None) -> "Call | None":
+    def of(cls, operation: Operation | None) -> Call | None:
         """Return a description of the row, or None unless it is the call of a Celery task."""
         return cls(operation) if operation and celery_kinds.is_task(operation.kind) else None
 

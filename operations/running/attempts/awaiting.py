@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from asgiref.sync import AsyncToSync, sync_to_async
 from billiard.exceptions import SoftTimeLimitExceeded
@@ -21,16 +21,14 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from operations.running.attempts import event_loop
 from operations.store.claiming.claimed_row import ClaimedRow
 
-T = TypeVar("T")
-
-current: ContextVar["Awaiting | None"] = ContextVar("awaiting", default=None)
+current: ContextVar[Awaiting | None] = ContextVar("awaiting", default=None)
 
 
 class OpenStep(NamedTuple):
     task: asyncio.Task[Any]
     #: A future that is resolved when ``task`` leaves the step.
     left: asyncio.Future[None]
-    function: "Completed | None"
+    function: Completed | None
 
 
 class Awaiting:
@@ -47,7 +45,7 @@ class Awaiting:
         self.has_overlapped = False
         self._has_ended = False
 
-    async def handler(self, awaitable: Awaitable[T]) -> T:
+    async def handler[T](self, awaitable: Awaitable[T]) -> T:
         """Await the handler's coroutine, and then any steps that it has left running.
 
         Those steps may finish so that they are stored, and a later attempt doesn't repeat them.
@@ -57,7 +55,7 @@ class Awaiting:
         self._executor = getattr(AsyncToSync.executors, "current", None)
         try:
             return await awaitable
-        except (asyncio.CancelledError, SoftTimeLimitExceeded, SystemExit, KeyboardInterrupt):
+        except asyncio.CancelledError, SoftTimeLimitExceeded, SystemExit, KeyboardInterrupt:
             self._cancel_open()
             raise
         finally:
@@ -83,7 +81,7 @@ class Awaiting:
             raise RuntimeError("The handler has ended. It must await the tasks that use its claim.")
 
     @asynccontextmanager
-    async def step(self, name: str, function: "Completed | None") -> AsyncIterator[None]:
+    async def step(self, name: str, function: Completed | None) -> AsyncIterator[None]:
         self.check_not_ended()
         task: Any = asyncio.current_task()
         self.has_overlapped |= bool(self.open)
@@ -97,7 +95,7 @@ class Awaiting:
         finally:
             self.open.pop(name).left.set_result(None)
 
-    async def on_thread(self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
+    async def on_thread[T](self, function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:
         """Call ``function`` on the attempt's thread, and return its result or raise its error.
 
         Plain ``sync_to_async`` won't do, because its future replaces a ``TimeoutError`` by a copy.

@@ -14,7 +14,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
 from itertools import islice
-from typing import Any, NoReturn, ParamSpec, TypeVar, cast, overload
+from typing import Any, NoReturn, cast, overload
 
 from locks.leases.jobs import in_step
 from operations.calling.enqueueing import insert_many
@@ -34,9 +34,6 @@ from operations.store.database import left_loop, patiently, persistently
 from operations.store.running import steps, stored_errors
 from operations.store.running.steps import Checkpoint, Suspended
 from operations.store.shared_sql import claim_parameters
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 MAX_CHILDREN = 100_000
 MAX_WAIT = timedelta(days=36_500)
@@ -69,7 +66,9 @@ class Claim(FencedClaim):
         tick = (self.row.captured or {}).get(TICK)
         return None if tick is None else datetime.fromisoformat(tick)
 
-    def step(self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def step[**P, T](
+        self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Run database work exactly once, committing its writes and stored result together."""
         if not self._enter(name, "step"):
 
@@ -91,7 +90,7 @@ class Claim(FencedClaim):
             crash_point("step.committed")
         return cast("T", self._leave(name, function))
 
-    def call(self, name: str, function: Callable[[str], T], /) -> T:
+    def call[T](self, name: str, function: Callable[[str], T], /) -> T:
         """Call another service, outside any transaction, and store the result.
 
         A crash can repeat the request. ``function`` receives an idempotency key for the service:
@@ -175,11 +174,11 @@ class Claim(FencedClaim):
         return [Handle(row["id"], row) for row in steps.children(step)]
 
     @overload
-    async def astep(
+    async def astep[**P, T](
         self, name: str, function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
     @overload
-    async def astep(
+    async def astep[**P, T](
         self, name: str, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T: ...
     async def astep(
@@ -191,9 +190,9 @@ class Claim(FencedClaim):
             return await self._awaiting.on_thread(self.step, name, completed, *args, **kwargs)
 
     @overload
-    async def acall(self, name: str, function: Callable[[str], Awaitable[T]], /) -> T: ...
+    async def acall[T](self, name: str, function: Callable[[str], Awaitable[T]], /) -> T: ...
     @overload  # A lambda matches both overloads. Unless they agree on T, mypy infers Any.
-    async def acall(self, name: str, function: Callable[[str], Awaitable[T] | T], /) -> T: ...
+    async def acall[T](self, name: str, function: Callable[[str], Awaitable[T] | T], /) -> T: ...
     async def acall(self, name: str, function: Callable[[str], Any], /) -> Any:
         """:meth:`call` for async code. The function may return an awaitable.
 

@@ -16,7 +16,7 @@ import traceback
 from collections.abc import Awaitable, Callable, Iterator
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 from asgiref.sync import AsyncToSync, SyncToAsync, async_to_sync
 from django.db import connections
@@ -25,8 +25,6 @@ from operations.observability import logs
 
 log = logs.get_logger(__name__)
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 #: Seconds for which a task may keep the loop to itself before it is named in the log.
 BLOCKED_AFTER = 2.0
@@ -45,7 +43,7 @@ class Run:
         #: This future is in the state "running" for as long as the asyncio task executes.
         self._progress: Future[None] = Future()
 
-    def wait(self, awaitable: Awaitable[T]) -> T:
+    def wait[T](self, awaitable: Awaitable[T]) -> T:
         """Run the awaitable in a copy of this thread's context, and return its result."""
         try:
             with _as_main_loop(_shared_loop()):
@@ -65,7 +63,7 @@ class Run:
         if task := self._task:
             task.get_loop().call_soon_threadsafe(task.cancel)
 
-    async def _main(self, awaitable: Awaitable[T]) -> T:
+    async def _main[T](self, awaitable: Awaitable[T]) -> T:
         self._task = task = asyncio.current_task()
         self._executor = AsyncToSync.executors.current
         if self.is_cancelled or not self._progress.set_running_or_notify_cancel():
@@ -90,7 +88,7 @@ def is_blocked() -> bool:
     return _shared is not None and _shared.is_blocked
 
 
-def submit(function: Callable[[], T]) -> Future[T]:
+def submit[T](function: Callable[[], T]) -> Future[T]:
     """Queue a function on the thread of the calling coroutine's attempt, without ``await``."""
     future: Future[T] = AsyncToSync.executors.current.submit(
         contextvars.copy_context().run, function
@@ -127,7 +125,9 @@ class _Helpers(ThreadPoolExecutor):
     The threads serve all attempts, so no connection may pass from one function to the next.
     """
 
-    def submit(self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Future[T]:
+    def submit[**P, T](
+        self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Future[T]:
         def call() -> T:
             try:
                 return function(*args, **kwargs)

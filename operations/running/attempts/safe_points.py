@@ -74,7 +74,7 @@ def suits_the_database(frame: FrameType | None, *, insist: bool) -> bool:
 
 
 def suits_other_threads(frame: FrameType | None, *, insist: bool) -> bool:
-    if frame is None or _takes_lock(frame) or _starts_thread(frame) or finalizes(frame):
+    if frame is None or _takes_lock(frame) or finalizes(frame):
         return False
     stack = _packages(frame)
     return _NEVER_IN.isdisjoint(stack) and (insist or stack[0] not in _RATHER_NOT_IN)
@@ -86,15 +86,6 @@ def finalizes(frame: FrameType) -> bool:
         function in ("__del__", "_on_unraisable") or module in ("weakref", "_weakrefset")
         for module, function in _outwards(frame)
     )
-
-
-def _starts_thread(frame: FrameType) -> bool:
-    """Return whether the thread is starting another, which could get the exception instead.
-
-    In Python 3.11, a new thread has its parent's id until it first runs. The new thread would die,
-    and ``start()`` would wait for it forever.
-    """
-    return ("threading", "start") in _outwards(frame)
 
 
 def _takes_lock(frame: FrameType) -> bool:

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import psycopg
@@ -44,8 +44,6 @@ from operations.store.database import AfterCommit, DatabaseUnavailable, deadline
 from operations.store.database.dedicated import persistent_settings
 from operations.store.database.prepared import Statement
 from sekali.conf import conf
-
-T = TypeVar("T")
 
 _INSPECT = """
 SELECT pg_backend_pid(), current_setting('default_transaction_isolation'),
@@ -337,7 +335,7 @@ class Session:
         if after_commit.has_run:
             session_changes.of(raw).clear()
 
-    def run(self, handler: Callable[[], T]) -> T:
+    def run[T](self, handler: Callable[[], T]) -> T:
         """Run a handler in isolation, so that it leaves no state behind for the next handler."""
 
         def isolated() -> T:

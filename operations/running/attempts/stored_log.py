@@ -53,7 +53,7 @@ WITH held AS (
 {_STORE} WHERE EXISTS (SELECT FROM held)
 """  # noqa: S608  (made of constants)
 
-_current: ContextVar["StoredLog | None"] = ContextVar("sekali_stored_log", default=None)
+_current: ContextVar[StoredLog | None] = ContextVar("sekali_stored_log", default=None)
 
 
 class StoredLog:
@@ -67,7 +67,7 @@ class StoredLog:
         self._may_have_row = False
 
     @staticmethod
-    def current() -> "StoredLog | None":
+    def current() -> StoredLog | None:
         return _current.get()
 
     @property

@@ -17,7 +17,7 @@ from contextlib import AbstractContextManager, closing, contextmanager, suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from queue import Queue
-from typing import Any, TypeVar
+from typing import Any
 
 from django.db import DEFAULT_DB_ALIAS, Error, OperationalError, connections
 
@@ -27,7 +27,6 @@ from sekali import fork_gate
 
 log = logs.get_logger(__name__)
 
-T = TypeVar("T")
 
 #: Seconds for which the dispatcher waits for a step in a helper thread before going on without it.
 #: A healthy step takes less. A step that makes no progress for this long is reported as stalled.
@@ -52,7 +51,7 @@ class _Helper:
         )
         self.thread.start()
 
-    def start(self, step: Callable[[], T], db: Any) -> Future[T]:
+    def start[T](self, step: Callable[[], T], db: Any) -> Future[T]:
         outcome: Future[T] = Future()
         self.is_busy, self.has_stalled, self.progressed_at = True, False, time.monotonic()
         self._jobs.put(partial(copy_context().run, self._run, step, db, outcome))
@@ -66,7 +65,7 @@ class _Helper:
             job()
         connections.close_all()
 
-    def _run(self, step: Callable[[], T], db: Any, outcome: Future[T]) -> None:
+    def _run[T](self, step: Callable[[], T], db: Any, outcome: Future[T]) -> None:
         began = time.monotonic()
         _own_helper.set(self)
         try:
@@ -86,7 +85,7 @@ class _Helpers:
         self._guard, self._on_stall = guard, on_stall
         self._by_servers: dict[str, _Helper] = {}
 
-    def run(self, servers: str, step: Callable[[], T]) -> T | None:
+    def run[T](self, servers: str, step: Callable[[], T]) -> T | None:
         if servers not in self._by_servers:
             self._by_servers[servers] = _Helper()
         helper, db = self._by_servers[servers], connections[DEFAULT_DB_ALIAS]
@@ -153,7 +152,7 @@ def enabled(
             connections[DEFAULT_DB_ALIAS].close()
 
 
-def run(servers: str, step: Callable[[], T]) -> T | None:
+def run[T](servers: str, step: Callable[[], T]) -> T | None:
     """Run a step that needs servers other than PostgreSQL. Call this outside any transaction.
 
     :param servers: names them for the log, such as "the cache". Steps that name the same servers
@@ -164,7 +163,7 @@ def run(servers: str, step: Callable[[], T]) -> T | None:
     return helpers.run(servers, step) if helpers else step()
 
 
-def with_progress(items: Iterable[T]) -> Iterator[T]:
+def with_progress[T](items: Iterable[T]) -> Iterator[T]:
     """Yield the items, and count each one as progress of the step that this thread runs, if any."""
     helper = _own_helper.get()
     for item in items:

@@ -60,10 +60,10 @@ class ClaimedRow:
     undone_by: Sequence[str] = ()
     received_at: float = field(default_factory=time.monotonic, compare=False)
     #: The other calls of the batch, if this call is the first of a batch.
-    others: Sequence["ClaimedRow"] = ()
+    others: Sequence[ClaimedRow] = ()
 
     @property
-    def items(self) -> list["ClaimedRow"]:
+    def items(self) -> list[ClaimedRow]:
         """All calls that were claimed together: this call, and any others of its batch."""
         return [self, *self.others]
 

@@ -273,7 +273,7 @@ class Snapshot:
     workers: list[Any] | None = None
 
     @staticmethod
-    def current() -> "Snapshot":
+    def current() -> Snapshot:
         """Return the snapshot of an enclosing :meth:`shared` block, or else a new snapshot."""
         return _snapshot.get() or Snapshot()
 

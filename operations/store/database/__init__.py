@@ -7,7 +7,7 @@ from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, TypeVar
+from typing import Any
 from uuid import UUID
 
 import psycopg
@@ -41,7 +41,6 @@ from sekali.database import is_outage as is_outage
 from sekali.database import is_read_only as is_read_only
 from sekali.database import require_postgres, sql_cursor
 
-T = TypeVar("T")
 #: Runs one statement, as :func:`run_prepared` does.
 Runner = Callable[[Statement], Result]
 
@@ -401,7 +400,7 @@ def _can_bypass_cursor(database: BaseDatabaseWrapper, *, is_own: bool) -> bool:
     return not (database.connection.closed or database.connection.pgconn.pipeline_status)
 
 
-def persistently(
+def persistently[T](
     statement: Callable[[], T], *, again: Callable[[], T] | None = None, patience: float = 0
 ) -> T:
     """Run one statement, in its own transaction, and repeat it if that can help.
@@ -456,7 +455,7 @@ def persistently(
                 raise DatabaseUnavailable(reason) from error
 
 
-def patiently(statement: Callable[[], T], again: Callable[[], T] | None = None) -> T:
+def patiently[T](statement: Callable[[], T], again: Callable[[], T] | None = None) -> T:
     """Run ``statement``, retrying for up to ``SEKALI_CLAIM_TTL`` while the database is down."""
     return persistently(statement, again=again, patience=conf.SEKALI_CLAIM_TTL)
 

@@ -12,7 +12,6 @@ committed. Other queries of the project have no deadline.
 """
 
 import math
-import selectors
 import time
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
@@ -39,8 +38,6 @@ HANDSHAKE = 0.5
 #: The most seconds that one wait counts towards a deadline. Psycopg wakes up ten times a second, so
 #: a longer wait means that this process itself was held up.
 _LONGEST_GAP = 0.5
-#: A wait of fewer seconds than this was ended by the socket, and not by psycopg's periodic wake-up.
-_SOON = 0.05
 _AT_WORK = nullcontext()
 
 #: Finds a row if the server is working on the unanswered statement. Behind a pooler the server
@@ -134,11 +131,7 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
             with fork_gate.resting() if silence else _AT_WORK:
                 ready = yield step
                 waited = time.monotonic() - began
-            if (
-                (ready and waited < _SOON)
-                or raw.pgconn.transaction_status != TransactionStatus.ACTIVE
-                or (ready and _is_ready(raw, step))
-            ):
+            if ready or raw.pgconn.transaction_status != TransactionStatus.ACTIVE:
                 silence, give_up_at, ask_at = 0.0, limits.longest_wait(), limits.unless_busy
             else:
                 silence += min(waited, _LONGEST_GAP)
@@ -152,16 +145,6 @@ def _watched(raw: psycopg.Connection[Any], exchange: PQGen[Any], limits: _Limits
             step = exchange.send(ready)
     except StopIteration as end:
         return end.value
-
-
-def _is_ready(raw: psycopg.Connection[Any], events: int) -> bool:
-    """Whether the socket is really ready for these events.
-
-    Most releases of psycopg 3.2 call the socket ready whenever they wake up.
-    """
-    with selectors.DefaultSelector() as selector:
-        selector.register(raw.pgconn.socket, events)
-        return bool(selector.select(0))
 
 
 def _is_busy(raw: psycopg.Connection[Any]) -> bool:

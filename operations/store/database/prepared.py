@@ -245,7 +245,7 @@ class Plans:
 
     def _command(self, sql: str, parameters: Row) -> _Command:
         if not parameters and (bare := self._plans.get((sql, ()))):
-            return bare, []  # the values must be a list: psycopg 3.2's C build rejects a tuple
+            return bare, []
         text, values = _specialized(sql, parameters)
         dumped = self._dumper.dump_sequence(values, [PyFormat.TEXT] * len(values))
         key = text, self._dumper.types or ()

@@ -6,14 +6,12 @@ connects again. A read would succeed, so it needs one of this module's guards.
 """
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import psycopg
 from django.db import connection
 
 from operations.store.database import forks, persistently
-
-T = TypeVar("T")
 
 #: An SQL condition that is always true, but that a read-only server rejects like a write. The
 #: condition reads and locks no row. Use it in workers, which need a writable server anyway.
@@ -31,7 +29,7 @@ def is_session_read_only() -> bool:
     return connection.connection is not None and reports_read_only(connection.connection)
 
 
-def confirming_absence(read: Callable[[], T]) -> T:
+def confirming_absence[T](read: Callable[[], T]) -> T:
     """Return what ``read`` finds. If a read-only connection finds nothing, try a new connection.
 
     This is for code outside workers, whose reads must keep working while the only server is

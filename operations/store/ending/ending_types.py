@@ -52,7 +52,7 @@ class Done:
     #: Seconds after which the result is erased.
     keep_result: float | None = None
     #: In a batch, the results of the remaining calls (``ClaimedRow.others``), if they have any.
-    others: Sequence["Done"] = ()
+    others: Sequence[Done] = ()
     #: The spans in which a Celery task's result quotes a secret. They are stored because the call's
     #: stored arguments may not reveal them later.
     quoted: Sequence[tuple[int, int]] = ()

@@ -103,7 +103,7 @@ class Episodes:
         try:
             rows, text = run.rows.changes(connections)
             calls = _count_calls() - self._calls_before
-        except (psycopg.Error, Error):
+        except psycopg.Error, Error:
             run.give_up("an error has broken the test's transaction")
         run.outcomes.append(Outcome(list(run.attempts), rows, text, calls))
         if fault and len(run.outcomes) > fault.episode:

@@ -50,7 +50,7 @@ class Fault:
     def is_note(self) -> bool:
         return False
 
-    def reference(self) -> "Fault | None":
+    def reference(self) -> Fault | None:
         """Return what happens in the run that shows the right result, by default nothing."""
         return None
 

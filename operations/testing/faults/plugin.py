@@ -23,7 +23,7 @@ from operations.testing.faults.network import Guard
 from operations.testing.faults.report import Tally
 from operations.testing.faults.stand_ins import StandIns
 
-_Wrapper = Generator[None, Any, None]
+_Wrapper = Generator[None, Any]
 
 
 def register(config: Any) -> None:

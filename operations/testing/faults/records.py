@@ -38,7 +38,7 @@ class Event:
     is_mocked: bool = False
     #: For a commit: the lines that have registered ``on_commit`` callbacks, and their events.
     callbacks: tuple[Site, ...] = ()
-    in_callbacks: "list[Event]" = field(default_factory=list)
+    in_callbacks: list[Event] = field(default_factory=list)
 
     @property
     def place(self) -> tuple[Any, ...]:

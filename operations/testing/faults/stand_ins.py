@@ -29,9 +29,9 @@ class StandIn:
     original: Any
     #: The object that has ``original`` as an attribute.
     owner: Any = None
-    parent: "StandIn | None" = None
+    parent: StandIn | None = None
 
-    def attribute(self, name: str) -> "StandIn":
+    def attribute(self, name: str) -> StandIn:
         if name == "()":  # assume that a class returns its instance, and so does ``__enter__``
             is_same = inspect.isclass(self.original) or self.names[0].endswith(".__enter__")
             original = self.owner if self.names[0].endswith(".__enter__") else self.original

@@ -11,7 +11,7 @@ from django.db import models
 
 
 class Product(models.Model):
-    objects: ClassVar[models.Manager["Product"]]
+    objects: ClassVar[models.Manager[Product]]
 
     sku = models.CharField(max_length=64, unique=True)
     available = models.BigIntegerField()
@@ -24,7 +24,7 @@ class Product(models.Model):
 class Order(models.Model):
     """``status``: ``pending``, ``done`` or ``failed``."""
 
-    objects: ClassVar[models.Manager["Order"]]
+    objects: ClassVar[models.Manager[Order]]
 
     user = models.ForeignKey(settings.AUTH_USER_MODEL, on_delete=models.CASCADE)
     sku = models.CharField(max_length=64)
@@ -37,7 +37,7 @@ class Order(models.Model):
 
 
 class Payment(models.Model):
-    objects: ClassVar[models.Manager["Payment"]]
+    objects: ClassVar[models.Manager[Payment]]
 
     order = models.OneToOneField(Order, on_delete=models.CASCADE)
     amount = models.IntegerField()

@@ -188,7 +188,7 @@ def _summary(value):
         return type(value).__name__
     try:
         text = json.dumps(value, default=lambda each: type(each).__name__)
-    except (TypeError, ValueError, RecursionError):
+    except TypeError, ValueError, RecursionError:
         return type(value).__name__
     return text if len(text) < 100 else zlib.crc32(text.encode())
 

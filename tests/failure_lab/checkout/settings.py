@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-import django
+from django.utils.csp import CSP
 
 SECRET_KEY, ALLOWED_HOSTS, ROOT_URLCONF = "checkout", ["*"], "project"
 CONTRIB = ("admin", "auth", "contenttypes", "sessions", "messages", "staticfiles")
@@ -25,22 +25,13 @@ PROCESSORS = [
     "django.template.context_processors.request",
     "django.contrib.auth.context_processors.auth",
     "django.contrib.messages.context_processors.messages",
+    "django.template.context_processors.csp",
 ]
-if django.VERSION >= (6,):
-    from django.utils.csp import CSP
-
-    POLICY = "django.middleware.csp.ContentSecurityPolicyMiddleware"
-    SECURE_CSP = {"script-src": [CSP.SELF, CSP.NONCE]}
-    PROCESSORS.append("django.template.context_processors.csp")
-else:
-    from csp.constants import NONCE, SELF
-
-    POLICY = "csp.middleware.CSPMiddleware"
-    CONTENT_SECURITY_POLICY = {"DIRECTIVES": {"script-src": [SELF, NONCE]}}
+SECURE_CSP = {"script-src": [CSP.SELF, CSP.NONCE]}
 
 MIDDLEWARE = [
     "whitenoise.middleware.WhiteNoiseMiddleware",
-    POLICY,
+    "django.middleware.csp.ContentSecurityPolicyMiddleware",
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.middleware.csrf.CsrfViewMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",

@@ -48,7 +48,7 @@ class MixedCaller(threading.Thread):
                 for action in (self._top_up, self._debounce, self._edit_a_schedule):
                     try:
                         action()
-                    except (Error, DatabaseUnavailable):
+                    except Error, DatabaseUnavailable:
                         connection.close()
         except Exception as error:  # noqa: BLE001  (the run fails with it)
             self.error = error

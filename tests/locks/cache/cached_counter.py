@@ -83,7 +83,7 @@ class CachedCounter:
     def get(self, name: str = "a") -> int | None:
         return self.entry.get(name=name)
 
-    def held_up(self, reader: Callable[[], Any] | None = None) -> "Future[Any]":
+    def held_up(self, reader: Callable[[], Any] | None = None) -> Future[Any]:
         """Start a read in another thread. It has read the database and waits for the gate."""
         self.gate.clear()
         self.reached.clear()
@@ -92,7 +92,7 @@ class CachedCounter:
         return future
 
 
-def in_thread(function: Callable[[], Any]) -> "Future[Any]":
+def in_thread(function: Callable[[], Any]) -> Future[Any]:
     """Run a function in a thread, and close its database connection afterwards."""
 
     def run() -> Any:

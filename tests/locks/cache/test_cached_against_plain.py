@@ -59,7 +59,7 @@ def rolled_back():
 @contextmanager
 def rolled_back_by_hand():
     with transaction.atomic():
-        savepoint = transaction.savepoint()
+        savepoint = transaction.savepoint_create()
         yield
         transaction.savepoint_rollback(savepoint)
 

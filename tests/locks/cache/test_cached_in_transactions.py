@@ -43,7 +43,7 @@ def test_another_reader_gets_no_uncommitted_value(counter, monkeypatch, is_guard
 )
 def test_a_rollback_stores_nothing_and_frees_the_token(counter, undo):
     with transaction.atomic():
-        savepoint = transaction.savepoint()
+        savepoint = transaction.savepoint_create()
         counter.put(value=2)
         counter.get()
         undo(savepoint)

@@ -6,7 +6,7 @@ from django.db import connection, models
 
 
 class FencedCounter(models.Model):
-    objects: ClassVar[models.Manager["FencedCounter"]] = models.Manager()
+    objects: ClassVar[models.Manager[FencedCounter]] = models.Manager()
 
     value = models.BigIntegerField(default=0)
     fence = models.BigIntegerField(default=0)

@@ -103,7 +103,7 @@ def test_a_thousand_with_blocks_leave_no_key_and_no_thread(locks: ValkeyServer) 
         try:
             with Lease(f"a{number % 10}", ttl=5, owner=f"body-{number}"):
                 bodies[number % 3]()
-        except (ZeroDivisionError, Cancelled):
+        except ZeroDivisionError, Cancelled:
             continue
     with locks.client() as client:
         assert sorted(client.keys("locks:*")) == [b"locks:counts", b"locks:grants"]

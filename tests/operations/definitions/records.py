@@ -12,7 +12,7 @@ from fractions import Fraction
 from functools import cached_property
 from itertools import count
 from pathlib import Path
-from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Annotated, Any, Literal, NamedTuple, TypeVar
 from zoneinfo import ZoneInfo
 
 import pydantic as p
@@ -36,7 +36,7 @@ class Point(NamedTuple):
     y: Decimal
 
 
-class Box(p.BaseModel, Generic[T]):
+class Box[T](p.BaseModel):
     item: T
 
 

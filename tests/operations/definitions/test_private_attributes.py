@@ -67,7 +67,7 @@ def test_as_an_argument_the_result_of_a_step_and_a_result(make):
 
 
 class Shelf(pydantic.BaseModel):
-    invoices: list["Invoice"]
+    invoices: list[Invoice]
     _first = None
 
     def model_post_init(self, _context):

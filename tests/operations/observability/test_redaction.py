@@ -305,7 +305,7 @@ def test_no_hidden_value_disables_another_rule(limit):
             with hiding(values[:count]):
                 shown.append(redact(text + "\n" * (2_000 if limit else 0), limit))
         shown = [re.sub(r"\n* \[cut.*", "", each) for each in shown]
-        assert all(map(is_part_of, shown[1:], shown)), (text, values)
+        assert all(map(is_part_of, shown[1:], shown, strict=False)), (text, values)
 
 
 def test_no_pattern_disables_another():

@@ -48,7 +48,7 @@ def state_of(id: uuid.UUID) -> str:
     return Operation.objects.values_list("state", flat=True).get(pk=id)
 
 
-def in_thread(work: Callable[[], Any]) -> "tuple[threading.Thread, list[Any]]":
+def in_thread(work: Callable[[], Any]) -> tuple[threading.Thread, list[Any]]:
     """Run on its own connection; the list receives the answer or the exception."""
     answers: list[Any] = []
 

@@ -3,7 +3,6 @@
 import pytest
 from django.contrib.auth.models import Group
 from django.db import OperationalError, connection, transaction
-from psycopg import waiting
 
 from operations.store.database import DatabaseUnavailable, deadline, execute, persistently
 from operations.store.database.forks import separate_connection
@@ -28,27 +27,6 @@ def test_a_statement_is_given_up_without_a_second_try(proxy):
     with pytest.raises(DatabaseUnavailable, match="not responded"), deadline.within(0.1):
         persistently(lambda: execute("SELECT 4711", {}))
     assert execute("SELECT 4711", {}) == 1
-
-
-def test_a_wake_up_is_no_response_though_psycopg_says_so(proxy, monkeypatch):
-    def always_ready(exchange):
-        """As psycopg 3.2.10 reports it."""
-        try:
-            step = next(exchange)
-            while True:
-                yield step
-                step = exchange.send(step)
-        except StopIteration as end:
-            return end.value
-
-    wait = waiting.wait
-    monkeypatch.setattr(waiting, "wait", lambda gen, *a, **k: wait(always_ready(gen), *a, **k))
-    with monkeypatch.context() as without_guard, deadline.within(0.1):
-        without_guard.setattr(deadline, "_is_ready", lambda *_: True)
-        assert execute("SELECT pg_sleep(0.4)", {}) == 1
-    proxy.drop_request(b"4711")
-    with pytest.raises(OperationalError, match="not responded"), deadline.within(0.1):
-        execute("SELECT 4711", {})
 
 
 def test_a_commit_is_given_up(proxy):

@@ -349,7 +349,7 @@ class Pool:
         while True:
             try:
                 return self._take_idle() or self._open()
-            except (psycopg.OperationalError, OperationalError):
+            except psycopg.OperationalError, OperationalError:
                 if time.monotonic() > deadline:
                     raise
                 time.sleep(0.25)

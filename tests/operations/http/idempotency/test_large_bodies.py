@@ -43,7 +43,7 @@ def released(body):
             object_pairs_hook=lambda members: {"object": sorted(members, key=itemgetter(0))},
         ).decode(body.decode())
         content = f"json {json.dumps(parsed)}"
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         content = f"bytes {hashlib.sha256(body).hexdigest()} "
     parts = ["POST", "testserver", "/act", [], content]
     return hashlib.sha256(json.dumps(parts).encode()).hexdigest()

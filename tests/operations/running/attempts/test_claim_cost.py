@@ -40,7 +40,7 @@ def pages_of_a_claim(id: uuid.UUID, kind: str = "scripted.local", *, claimed: bo
     """
     fifo, pages = registry.get(kind).fifo, []
     for _ in range(6):
-        before = transaction.savepoint()
+        before = transaction.savepoint_create()
         with explained() as statements:
             row = claims.claim(id, kind, claimed_by="n/1.1#x", fifo=fifo, durable=False)
         transaction.savepoint_rollback(before)

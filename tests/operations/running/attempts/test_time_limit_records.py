@@ -60,27 +60,6 @@ def test_no_exception_is_injected_into_a_finalizer_which_would_ignore_it():
     assert suitable == [True, False]
 
 
-def test_no_exception_is_injected_while_a_thread_starts_another():
-    suitable = {}
-
-    def look(frame, event, _):
-        if event == "call" and frame.f_back.f_code.co_name in ("start", "wait_for_event"):
-            is_suitable = safe_points.suits_other_threads(frame, insist=True)
-            suitable.setdefault(frame.f_back.f_code.co_name, set()).add(is_suitable)
-
-    def wait_for_event():
-        threading.Event().wait(0)
-
-    thread = threading.Thread()
-    sys.setprofile(look)
-    thread.start()
-    wait_for_event()
-    sys.setprofile(None)
-    thread.join()
-    assert suitable["start"] == {False}
-    assert True in suitable["wait_for_event"]
-
-
 @pytest.mark.parametrize("method", ["add", "remove"])
 def test_an_interrupted_handler_leaves_the_renewal_of_leases_unlocked(method):
     """Python can raise at the start of any function, such as ``Condition.__exit__()``."""
