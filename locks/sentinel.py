@@ -51,7 +51,7 @@ class MasterPool(SentinelConnectionPool):
         for name in ("username", "password"):
             if login := options.pop(f"sentinel_{name}", None):
                 shared[name] = login
-        sentinels = Sentinel(addresses, sentinel_kwargs=options.pop("sentinel_kwargs", shared))  # type: ignore[no-untyped-call]
+        sentinels = Sentinel(addresses, sentinel_kwargs=options.pop("sentinel_kwargs", shared))
         return cls(options.pop("master_name", _MASTER), sentinels, **options)
 
 

@@ -14,7 +14,7 @@ def network_of(request: HttpRequest) -> str | None:
         address = ipaddress.ip_address(client_address(request))
     except ValueError:
         return None
-    if address.version == 4:
+    if isinstance(address, ipaddress.IPv4Address):
         return str(address)
     return str(address.ipv4_mapped or ipaddress.IPv6Address(int(address) >> 64 << 64))
 

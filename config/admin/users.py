@@ -48,6 +48,6 @@ def _may_manage(request: HttpRequest, user: Any) -> bool:
     return request.user.is_superuser or user is None or not (user.is_staff or user.is_superuser)
 
 
-for _model, _pages in ((get_user_model(), LimitedUserAdmin), (Group, LimitedGroupAdmin)):
-    admin.site.unregister(_model)
-    admin.site.register(_model, _pages)
+admin.site.unregister([get_user_model(), Group])
+admin.site.register(get_user_model(), LimitedUserAdmin)
+admin.site.register(Group, LimitedGroupAdmin)

@@ -77,6 +77,6 @@ def pending_body(server: CacheServer, key: str, version: bytes | None) -> bytes 
 
 def _pending() -> dict[str, tuple[Fill, str]]:
     """Return the values that wait for this thread's commit, each with its token."""
-    pending: dict[str, tuple[Fill, str]]
-    pending = vars(connections[database_alias()]).setdefault("sekali_pending_fills", {})
+    attributes = vars(connections[database_alias()])
+    pending: dict[str, tuple[Fill, str]] = attributes.setdefault("sekali_pending_fills", {})
     return pending

@@ -201,7 +201,8 @@ class Enqueuer[**P, R]:
         """
         text = key_text(key)
         check_key(text or "")
-        caller = Submission(self.kind, **self._options | {"key": text})
+        options: dict[str, Any] = self._options | {"key": text}
+        caller = Submission(self.kind, **options)
 
         def is_under(owner: Any, scope: str) -> Q:
             stored = acceptance._key_parameters(owner, scope, text)

@@ -6,7 +6,7 @@ from django.contrib.postgres import fields
 from django.core.checks import CheckMessage
 
 
-class ArrayField(fields.ArrayField):  # type: ignore[type-arg]
+class ArrayField(fields.ArrayField):
     """Django's ``ArrayField``, without the check that ``django.contrib.postgres`` is installed.
 
     Django 6 demands that app for every array, although plain text arrays work without it.

@@ -7,7 +7,7 @@ from django.db import models
 from operations.formats import task_ids
 
 
-class OperationIdField(models.UUIDField):  # type: ignore[type-arg]
+class OperationIdField(models.UUIDField):
     """A UUID field whose lookups also accept a Celery task id in place of its call's id."""
 
     def get_prep_value(self, value: Any) -> Any:

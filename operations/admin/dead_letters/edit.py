@@ -5,6 +5,7 @@ For a dead compensation, the page instead asks for proof that the effects were u
 
 import hashlib
 import json
+from typing import Any
 
 from django import forms
 from django.contrib import admin
@@ -140,7 +141,8 @@ def _new_payload(letter: DeadLetter, form: forms.Form, editor: ArgumentFields) -
     except CannotReplay as refusal:
         form.add_error(None, hidden.text(str(refusal)))
     except drf.ValidationError as error:
-        for name, texts in dict(error.detail).items():  # type: ignore[arg-type]
+        detail: Any = error.detail
+        for name, texts in dict(detail).items():
             form.add_error(name if name in form.fields else None, json.dumps(hidden.data(texts)))
     return None
 

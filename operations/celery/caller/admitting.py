@@ -65,8 +65,8 @@ def ask(task: Any, options: dict[str, Any], memory: many_calls.Memory) -> Admiss
         return None  # the same error is raised later, when the call is made
     now = time.monotonic()
     memory.questions += 1
-    earlier: Admission | None
-    earlier, valid_until = memory.admissions.get((kind.name, owner), (None, 0))
+    known: tuple[Admission | None, float] = memory.admissions.get((kind.name, owner), (None, 0))
+    earlier, valid_until = known
     if now < valid_until and memory.questions > many_calls.FEW:
         return earlier
     sql = acceptance.ADMIT_IN_ORDER if kind.resource else acceptance.ADMIT

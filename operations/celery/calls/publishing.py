@@ -93,7 +93,8 @@ class Ticket:
         with suppress(KeyError, TypeError, ValueError, AttributeError):
             known = {name: header[name] for name in header.keys() & cls.__annotations__}
             known["route"] = header[_ROUTE_KEY]
-            return cls(**known | {"id": _uuid(header["id"]), "sent": float(header["sent"])})
+            known["id"], known["sent"] = _uuid(header["id"]), float(header["sent"])
+            return cls(**known)
         return None
 
 

@@ -75,7 +75,8 @@ def _identified(name: str, hold: int) -> dict[str, object]:
 
     A value that is not an id may be personal, so its oldest call stands for it.
     """
-    call = Operation.objects.filter(pk__in=[held_values.oldest_call(name, hold)]).first()
+    id = held_values.oldest_call(name, hold)
+    call = Operation.objects.filter(pk=id).first() if id else None
     if call is None:
         return {"hold": hold}
     value = Filter.of(call).key(call.rate_key or "")

@@ -187,7 +187,7 @@ def look_after(
         before = _care(group)
         if _to_seconds(muted_until) != _to_seconds(group.muted_until):
             # The empty kind stands for unreadable messages.
-            group.muted_kinds = (group.kinds or [""]) if muted_until else None
+            group.muted_kinds = (group.kinds or [""]) if muted_until else None  # type: ignore[assignment]
         group.assignee_id, group.note, group.muted_until = assignee, note, muted_until
         group.save(update_fields=["assignee", "note", "muted_until", "muted_kinds"])
         after = _care(group)

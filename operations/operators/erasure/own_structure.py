@@ -42,7 +42,7 @@ _OPTIONS: dict[str, Shape] = {
 _SIGNATURE: dict[str, Shape] = {**_ours("task", "subtask_type"), "options": _OPTIONS}
 #: The shape of a group, chain or chord. The keys of its ``kwargs``, such as ``header``, are
 #: Celery's and not users' data.
-_CANVAS = _SIGNATURE | {"kwargs": {}}
+_CANVAS: dict[str, Shape] = _SIGNATURE | {"kwargs": {}}
 _PAYLOAD: dict[str, Shape] = {REQUEST: _OPTIONS}
 _SELECTION = _ours("kind", "kinds", "queue", "state", "category", "dependency")
 _AUDITED: dict[str, Shape] = {

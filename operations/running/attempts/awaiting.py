@@ -69,7 +69,7 @@ class Awaiting:
     @property
     def is_thread_taken(self) -> bool:
         """Whether the attempt's thread is blocked in a step of another asyncio task."""
-        is_waiting = any(step.function and step.function.is_waiting for step in self.open.values())
+        is_waiting = any(function and function.is_waiting for _, _, function in self.open.values())
         return is_waiting and AsyncToSync.executors.current is self._executor
 
     def _cancel_open(self) -> None:

@@ -397,7 +397,7 @@ class Session:
             if self.db.connection.closed:
                 self._is_lost = True
             elif self._has_middleware_state:
-                self._is_lost = self.db.in_atomic_block
+                self._is_lost = bool(self.db.in_atomic_block)
                 return self._is_lost
         return True
 

@@ -142,7 +142,7 @@ class ClaimRequest:
             return None
         if not (rows := run(Statement(next_up.CLAIM_NEW, parameters)).rows):
             return None
-        row = rows[0] | {"id": id, "prior_epoch": None, "prior_started_at": None}
+        row: Row = rows[0] | {"id": id, "prior_epoch": None, "prior_started_at": None}
         return ClaimedRow(kind=self.kind, claimed_by=self.claimed_by, **row)
 
     def parameters(self) -> Row:

@@ -36,7 +36,7 @@ def restore(stored: Mapping[str, Any]) -> tuple[Exception, bool]:
     arguments = [_decoded(argument) for argument in stored["args"]]
     for position, path in enumerate(stored["classes"]):
         with suppress(Exception):  # try the next base if this class has moved or can't be built
-            error = _instantiate(_exception_class(path), arguments)
+            error: Exception = _instantiate(_exception_class(path), arguments)
             _set_state(error, stored)
             return error, position == 0
     return Exception(*arguments), False
@@ -136,12 +136,10 @@ def _subclasses(base: type[Exception]) -> Iterator[type[Exception]]:
         yield from _subclasses(cls)
 
 
-def _instantiate(cls: Any, arguments: list[Any]) -> Exception:
-    error: Exception
+def _instantiate(cls: Any, arguments: list[Any]) -> Any:
     base = _builtin_base(cls)
     if hasattr(cls, "from_exception_data"):  # pydantic's ValidationError has no other constructor
-        error = cls.from_exception_data("a stored error", [])
-        return error
+        return cls.from_exception_data("a stored error", [])
     try:
         error = cls(*arguments)
     except Exception:  # noqa: BLE001  (its constructor takes other arguments than it passes on)
