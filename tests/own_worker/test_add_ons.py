@@ -1,11 +1,13 @@
 """Celery's add-ons do the same with and without ``make_durable``."""
 
+import os
 from collections import Counter
 
 import httpx
 import pytest
 
 from deploy.local.ports import HOST
+from tests.host.installation import PIP, run
 from tests.lab.receiver import receiver
 from tests.lab.waiting import wait_until
 
@@ -44,21 +46,39 @@ def test_an_idempotent_view_runs_once_for_each_tenant(new_shop):
     assert shop.stored_calls() == {("clients.tasks.look", "pending"): 2}
 
 
-def test_django_celery_email_celery_batches_and_django_structlog(new_shop):
+@pytest.mark.release
+@pytest.mark.usefixtures("cold_starts")
+def test_django_celery_email(new_shop, tmp_path):
+    """Its newest release does not work with Django 6."""
+    run(*PIP, "install", "--no-deps", "--target", folder := tmp_path / "older", "Django<5.3")
+
     def observe(shop):
+        shop.env["PYTHONPATH"] = f"{folder}{os.pathsep}{shop.env.get('PYTHONPATH', '')}"
         worker = shop.worker("-c 1")
-        shop.evaluate(SCENARIOS, "[email(), batches(), logging()]")
+        shop.evaluate(SCENARIOS, "email()")
         worker.terminate()
         return shop.counted_notes()
 
-    plain = new_shop("absent", ADD_ONS="email batches structlog")
-    expected = observe(plain)
+    plain, durable = (new_shop(stage, ADD_ONS="email") for stage in ("absent", "durable"))
+    assert observe(durable) == observe(plain)
     assert len(plain.notes("mail")) == 3
+    assert "djcelery_email_send_multiple" in stored_tasks(durable)
+    assert durable.open_calls() == []
+
+
+def test_celery_batches_and_django_structlog(new_shop):
+    def observe(shop):
+        worker = shop.worker("-c 1")
+        shop.evaluate(SCENARIOS, "[batches(), logging()]")
+        worker.terminate()
+        return shop.counted_notes()
+
+    plain = new_shop("absent", ADD_ONS="batches structlog")
+    expected = observe(plain)
     assert plain.notes("structlog").count(["task_succeeded", "request-1", True]) == 2
 
-    durable = new_shop("durable", ADD_ONS="email batches structlog")
+    durable = new_shop("durable", ADD_ONS="batches structlog")
     assert observe(durable) == expected
-    assert "djcelery_email_send_multiple" in stored_tasks(durable)
     assert "shop.clicks.count_clicks" not in stored_tasks(durable)
     assert durable.open_calls() == []
 
