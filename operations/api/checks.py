@@ -41,7 +41,8 @@ class _Route(NamedTuple):
     pattern: str
     #: The names of the URL's parameters.
     in_url: set[str]
-    cls: type[api.SubmitView]
+    # Quoted, because creating the class would import the view.
+    cls: "type[api.SubmitView]"  # noqa: UP037
     #: The arguments of ``as_view()``.
     attributes: dict[str, Any]
 

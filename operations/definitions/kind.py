@@ -56,7 +56,8 @@ class Kind:
 
     name: str
     handler: Callable[..., Any]
-    serializer: type[drf.serializers.Serializer[Any]] = field(
+    # Quoted, because creating the class would import Django REST framework.
+    serializer: "type[drf.serializers.Serializer[Any]]" = field(  # noqa: UP037
         default=_MADE_ON_FIRST_USE, compare=False, repr=False
     )
     #: The details that only a Celery task has, or None for an operation.

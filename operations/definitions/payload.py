@@ -522,7 +522,9 @@ def _template_value(kind: Kind, name: str, input: Input) -> Any:
     field = shape_of(kind.serializer).fields[name]
     value = value_of(field, input.data)
     if is_secret(type(value)):  # use a hash, because every secret has the same mask
-        return salted_hmac("sekali.resource", str(value.get_secret_value())).hexdigest()
+        return salted_hmac(
+            "sekali.resource", str(value.get_secret_value()), algorithm="sha1"
+        ).hexdigest()
     shown = represent(field, value)
     if shown is drf.empty and value is not drf.empty:  # a HiddenField has no representation
         shown = getattr(value, "pk", value)

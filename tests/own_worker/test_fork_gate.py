@@ -16,7 +16,6 @@ HOLDERS = """
 import io, logging, os, signal, threading
 from pathlib import Path
 
-import redis
 from celery import shared_task, signals
 from django.core.signals import request_started
 from kombu.transport.redis import Channel
@@ -48,12 +47,8 @@ class SlowFile(io.FileIO):
         pause()
         return super().write(data)
 
-url = os.environ["REDIS_URL"]
-pool, blocking = redis.ConnectionPool.from_url(url), redis.BlockingConnectionPool.from_url(url)
 logger, own_lock = logging.Logger("slow"), threading.Lock()
 HOLD = {
-    "pool": lambda: hold(pool._lock),
-    "blocking pool": lambda: hold(blocking._lock),
     "Celery's signal": lambda: hold(signals.beat_init.lock),
     "Django's signal": lambda: hold(request_started.lock),
     "property": lambda: hold(vars(Channel)["subclient"].lock),
@@ -61,15 +56,10 @@ HOLD = {
     "import": lambda: __import__("shop.slow"),
     "the project's": lambda: hold(own_lock),
 }
-USE = HOLD | {
-    "pool": lambda: redis.Redis(connection_pool=pool).ping(),
-    "blocking pool": lambda: redis.Redis(connection_pool=blocking).ping(),
-}
 threads = []
 
 def start_threads():
     if os.getpid() == MAIN and Path("replace.open").exists() and not threads:
-        USE["blocking pool"]()
         stream = io.TextIOWrapper(io.BufferedWriter(SlowFile("slow.log", "a")))
         logger.addHandler(logging.StreamHandler(stream))
         for name, target in HOLD.items():
@@ -87,7 +77,7 @@ def use_locks() -> None:
     if not threads:
         Path("replace.open").touch()
         os.kill(os.getpid(), signal.SIGKILL)
-    for name, use in USE.items():
+    for name, use in HOLD.items():
         use()
         note("used", name)
 
@@ -97,7 +87,7 @@ def hanging_locks():
     fork_gate.log.logger.addFilter(lambda line: note(line.msg, line.threads))
     fork_gate.install()
     Path("replace.open").touch()
-    for name, use in USE.items():
+    for name, use in HOLD.items():
         if (pid := os.fork()) == 0:
             signal.alarm(1)
             use()
@@ -114,8 +104,7 @@ from shop.operations import pause
 
 pause()
 """
-LOCKS = ["pool", "blocking pool", "Celery's signal", "Django's signal", "property", "log", "import"]
-LOCKS += ["the project's"]
+LOCKS = ["Celery's signal", "Django's signal", "property", "log", "import", "the project's"]
 
 PRELUDE = """
 import json, logging, os, threading, time

@@ -219,7 +219,7 @@ class CallForm(forms.Form):
         against it.
         """
         typed = repr((token, self._given, self.cleaned_data.get("owner")))
-        return salted_hmac("sekali.by_hand", typed).hexdigest()
+        return salted_hmac("sekali.by_hand", typed, algorithm="sha1").hexdigest()
 
 
 def _has_hidden_part(seen: dict[str, Any], name: str) -> bool:

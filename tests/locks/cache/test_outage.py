@@ -205,7 +205,6 @@ def test_a_script_that_the_server_has_lost_is_sent_again(
         assert cached.get() == value
 
 
-@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")
 def test_a_forked_child_has_connections_of_its_own(cached: CachedCounter) -> None:
     """Parent and child do not read each other's answers."""
     cached.put("a", 1)

@@ -120,7 +120,6 @@ def in_forks(function):
     assert [child.exitcode for child in children] == [0, 0, 0]
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 @pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1}}], ids=["direct", "pool"])
 def test_forks_leave_the_connection_of_their_parent_alone(either, options):
     @operation("forked")

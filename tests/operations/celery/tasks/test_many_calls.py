@@ -319,7 +319,6 @@ def test_a_very_long_loop_gets_the_time_to_publish(echo, monkeypatch):
     assert Operation.objects.filter(due_at__gt=usual).count() == len(ROWS)
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 @pytest.mark.parametrize(
     ("module", "name", "is_committed"),
     [(inserting, "insert", False), (after_commit, "_note_published", True)],

@@ -85,7 +85,6 @@ def test_a_default_executor_serves_only_the_attempt_that_set_it(db):
     assert [row(each).result for each in handles] == ["own", "event-loop-helper"]
 
 
-@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_a_fork_starts_its_own_loop():
     inherited = on_shared_loop(loop_id())
 

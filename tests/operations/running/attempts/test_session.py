@@ -316,8 +316,13 @@ def test_a_dry_run_is_done_but_a_hidden_database_error_is_not(as_worker):
     assert written() == []
 
 
+def save_in_batches(row):
+    """Django marks the transaction for rollback only if there are several batches."""
+    Counter.objects.bulk_create([row, row], batch_size=1)
+
+
 @pytest.mark.parametrize("before", ["nothing", "write", "dry savepoint"])
-@pytest.mark.parametrize("save", [Counter.save, lambda row: Counter.objects.bulk_create([row])])
+@pytest.mark.parametrize("save", [Counter.save, save_in_batches])
 def test_a_hidden_error_that_never_reached_the_database_is_no_dry_run(as_worker, before, save):
     @operation("t.import")
     def import_rows(claim):
