@@ -31,7 +31,7 @@ sys.exit(code)
 
 def test_pytest_7_runs_as_without_sekali(tmp_path, tmp_path_factory):
     python = empty_environment(tmp_path / "environment")
-    install(python, "pytest==7.0.0", "pluggy==1.0.0")
+    install(python, "pytest==7.3.2", "pluggy==1.0.0")
     install(python, "--no-deps", wheel(tmp_path_factory))
     (tmp_path / "test_it.py").write_text(UNTOUCHED)
     (tmp_path / "operations.py").write_text("OWN = True\nassert OWN")
@@ -52,7 +52,7 @@ def test_pytest_can_start_after_django(tmp_path, tmp_path_factory):
 def test_the_audit_works_with_pytest_7_and_other_mocks(lab, migrated_template, tmp_path_factory):
     directory = tmp_path_factory.mktemp("old_pytest")
     python = empty_environment(directory / "environment")
-    versions = "pytest==7.0.0", "pluggy==1.0.0", "pytest-django==4.5.2", "Django<5.3"
+    versions = "pytest==7.3.2", "pluggy==1.0.0", "pytest-django==4.5.2", "Django<5.3"
     install(python, wheel(tmp_path_factory), *versions, "requests-mock", "respx", "Faker")
     project = example_project(lab, migrated_template, directory)
     project.python, project.env["PYTHONPATH"] = python, ""

@@ -27,6 +27,6 @@ def test_each_dependency_has_a_lower_bound():
 @pytest.mark.release
 def test_every_module_can_be_imported_with_the_lowest_versions(tmp_path, tmp_path_factory):
     python = empty_environment(tmp_path / "environment")
-    plugins = "pytest>=7.0"  # only pytest loads ``operations.testing.faults``
+    plugins = "pytest>=7.3.2"  # only pytest loads ``operations.testing.faults``
     install(python, "--resolution=lowest-direct", wheel(tmp_path_factory), *REQUIREMENTS, plugins)
     assert "operations.api.submit_schema" in run(python, "-c", IMPORT_EVERYTHING, cwd=tmp_path)

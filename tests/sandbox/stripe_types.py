@@ -46,11 +46,14 @@ def _is_object(wanted: Any) -> bool:
     return isinstance(wanted, type) and issubclass(wanted, stripe.StripeObject)
 
 
-class _Names(dict[str, Any]):
-    """The classes that annotations name, some of them under other names."""
-
-    def __missing__(self, name: str) -> Any:
-        return getattr(stripe, name, stripe.StripeObject)
+def _hints(wanted: Any) -> dict[str, Any]:
+    """Annotations name classes that the module doesn't import, some of them under other names."""
+    names: dict[str, Any] = {}
+    while True:
+        try:
+            return get_type_hints(wanted, localns=names)
+        except NameError as error:
+            names[error.name] = getattr(stripe, error.name, stripe.StripeObject)
 
 
 @cache
@@ -58,7 +61,7 @@ def _members(wanted: Any) -> dict[str, Any]:
     """The members of a class of the library; empty: it may have any."""
     if not _is_object(wanted):
         return {}
-    hints = get_type_hints(wanted, localns=_Names())
+    hints = _hints(wanted)
     return {
         name: hint
         for name, hint in hints.items()

@@ -10,7 +10,7 @@ from typing import Any
 from deploy.sandbox.database import Database
 
 #: The version of Stripe's API whose objects these are.
-API_VERSION = "2026-10-28.endive"
+API_VERSION = "2026-12-16.endive"
 #: The statuses of a dispute that leave the money with the shop.
 REFUNDABLE = ("won", "warning_closed")
 _ALPHABET = string.ascii_letters + string.digits

@@ -23,3 +23,4 @@ ROOT_URLCONF = "shop.views"
 SEKALI_REDIS_URL = CELERY_BROKER_URL = os.environ.get("REDIS", "memory://")
 CELERY_TASK_ALWAYS_EAGER = os.environ.get("WAY") == "eager"
 PROVIDER_URL = os.environ.get("PROVIDER_URL", "https://provider.invalid")
+MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}

@@ -25,6 +25,7 @@ class Project:
         self.host = host
         host.run("-m", "django", "startproject", "mysite", ".")
         host.append("shop/__init__.py", "")
+        self.set("del MAILERS")  # ``check --deploy`` rejects the console backend of a new project
 
     def follow(self, *pages):
         for page in pages:
