@@ -1,6 +1,6 @@
 """Adds ``--sekali-faults`` to pytest, which loads this module in every run.
 
-Without the flag, this module imports nothing more and changes nothing. It must work with pytest 7.0
+Without the flag, this module imports nothing more and changes nothing. It must work with pytest 7.3
 and pluggy 1.0.
 """
 
