@@ -6,7 +6,6 @@ TLS. Each new connection asks the sentinels for the master, and so follows a fai
 ``sentinel_username`` and ``sentinel_password`` are for sentinels that require a login.
 """
 
-from inspect import signature
 from typing import Any, Self
 from urllib.parse import urlsplit
 
@@ -14,6 +13,7 @@ import redis
 from redis.connection import ConnectionPool, SSLConnection, parse_url
 from redis.sentinel import Sentinel, SentinelConnectionPool
 
+from sekali.annotations import signature_of
 from sekali.conf import conf
 from sekali.redis_urls import NO_REDIS, completed, uses_tls
 
@@ -27,7 +27,7 @@ _ONLY_TCP = ("socket_keepalive", "socket_connect_timeout")
 _DEFAULTS = {
     name: value
     for name, value in {"protocol": 2, "driver_info": None}.items()
-    if name in signature(redis.Redis.__init__).parameters
+    if name in signature_of(redis.Redis.__init__).parameters
 }
 
 

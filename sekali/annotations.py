@@ -12,8 +12,10 @@ from types import SimpleNamespace
 from typing import Any
 
 
-def signature_of(function: Callable[..., Any]) -> inspect.Signature:
-    return inspect.signature(function, annotation_format=Format.FORWARDREF)
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    return inspect.signature(  # noqa: TID251
+        function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
+    )
 
 
 def resolve(written: Any, namespace: dict[str, Any], *, include_extras: bool = False) -> Any:

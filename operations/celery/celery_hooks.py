@@ -7,7 +7,6 @@ verify that the hooks exist.
 A test compares these lists with ``operations/celery/hooks.md``.
 """
 
-import inspect
 import re
 import sys
 from collections.abc import Iterable, Iterator
@@ -20,6 +19,8 @@ from types import CodeType
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
+
+from sekali.annotations import signature_of
 
 #: The oldest and the newest version of Celery and kombu that the tests have run with.
 TESTED = ("5.6", "5.7")
@@ -210,5 +211,5 @@ def _takes(function: Any, parameter: str) -> bool:
     ``**kwargs`` counts too, since a wrapper such as Sentry's passes arguments on without naming
     them.
     """
-    parameters = inspect.signature(function).parameters.values()
+    parameters = signature_of(function).parameters.values()
     return any(each.name == parameter or each.kind is each.VAR_KEYWORD for each in parameters)

@@ -9,7 +9,6 @@
 Each special case leaves this path for a module of its own.
 """
 
-import inspect
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -39,9 +38,10 @@ from operations.celery.tasks import declaration, missing
 from operations.formats import nesting, task_ids
 from operations.formats.names import name_of
 from operations.formats.stored_call import MEMBERS
+from sekali.annotations import signature_of
 
 #: The options that ``send_task()`` also takes by position.
-_POSITIONAL = list(inspect.signature(Celery.send_task).parameters)[4:]
+_POSITIONAL = list(signature_of(Celery.send_task).parameters)[4:]
 
 
 @celery_hooks.explaining(celery_hooks.CELERY_WORKER)

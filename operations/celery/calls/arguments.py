@@ -47,7 +47,7 @@ def accepted_parameters(task: Any) -> inspect.Signature:
     """
     function = function_of(task)
     if hasattr(function, "__wrapped__"):
-        return inspect.signature(function, follow_wrapped=False)
+        return signature_of(function, follow_wrapped=False)
     return parameters(task)
 
 

@@ -13,6 +13,7 @@ from rest_framework.views import APIView
 
 from operations.http.idempotency.options import INSIDE_DRF, NEEDS_CHOICE, ON_DISPATCH, Options
 from sekali import lazy
+from sekali.annotations import signature_of
 
 IS_ASYNC = (
     "@idempotent cannot protect the async view {}, because Django has no async transactions. "
@@ -83,7 +84,7 @@ def check_function(view: Callable[..., Any]) -> None:
 
 def is_method(view: Callable[..., Any]) -> bool:
     """Whether this is a function in the body of a class, and not yet bound to an object."""
-    return instance_of(view) is None and list(inspect.signature(view).parameters)[:1] == ["self"]
+    return instance_of(view) is None and list(signature_of(view).parameters)[:1] == ["self"]
 
 
 def check_controller(method: Callable[..., Any], instance: object) -> None:

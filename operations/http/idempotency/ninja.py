@@ -17,6 +17,7 @@ from django.utils.encoding import force_bytes
 
 from operations.http.idempotency import dispatching, misuse
 from operations.http.idempotency.options import ATTRIBUTE
+from sekali.annotations import signature_of
 
 
 def protect_controller_method(function: dispatching.Function) -> Callable[..., Any]:
@@ -59,7 +60,7 @@ def prepare(wrapper: Any, function: dispatching.Function) -> None:
     import_module("ninja.decorators").decorate_view(around)(wrapper)
     # Resolve string annotations now, since Ninja would look for their names in the wrapper's
     # module.
-    annotations = inspect.signature(function.view).parameters.values()
+    annotations = signature_of(function.view).parameters.values()
     if any(isinstance(each.annotation, str) for each in annotations):
         signatures = import_module("ninja.signature.utils")
         wrapper.__signature__ = signatures.get_typed_signature(function.view)

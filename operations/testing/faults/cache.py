@@ -1,7 +1,6 @@
 """Gives each extra run an empty Django cache, watches its use, and lets time pass for it."""
 
 import datetime as dt
-import inspect
 import math
 import uuid
 from collections.abc import Iterator
@@ -16,6 +15,7 @@ from django.utils import timezone
 
 from operations.testing.faults.hooks import hooked, replaced
 from operations.testing.faults.run import Run
+from sekali.annotations import signature_of
 
 _METHODS = ("get", "has_key", "add", "set", "incr", "decr", "delete")
 
@@ -70,7 +70,7 @@ class Caches:
             self._expire(run.skipped)
             result = use(cache, key, *args, **kwargs)
         if name == "set" or (name == "add" and result):
-            given = inspect.signature(use).bind(cache, key, *args, **kwargs).arguments
+            given = signature_of(use).bind(cache, key, *args, **kwargs).arguments
             timeout = given.get("timeout", DEFAULT_TIMEOUT)
             timeout = cache.default_timeout if timeout is DEFAULT_TIMEOUT else timeout
             self._ends[cache, key] = math.inf if timeout is None else run.skipped + timeout

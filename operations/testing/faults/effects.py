@@ -11,6 +11,8 @@ from typing import Any, Literal
 from urllib.parse import parse_qsl, urlsplit
 from uuid import UUID
 
+from sekali.annotations import signature_of
+
 #: The names that can only mean an idempotency key, strongest first. Case, "-" and "_" don't count.
 KEYS = (
     *("idempotency_key", "x_idempotency_key", "idempotency_token", "paypal_request_id"),
@@ -106,7 +108,7 @@ def _by_name(function: Any, args: Any, kwargs: Any) -> dict[str, Any]:
     """Name the positional arguments, if the function's signature is known."""
     names: list[str] = []
     with suppress(TypeError, ValueError):
-        parameters = inspect.signature(function).parameters.values()
+        parameters = signature_of(function).parameters.values()
         names = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
     # A plain mock of a method doesn't get the instance, whose class has the method.
     if names[:1] in (["self"], ["cls"]) and not (args and hasattr(args[0], function.__name__)):

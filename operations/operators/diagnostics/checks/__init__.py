@@ -27,6 +27,7 @@ from operations.definitions.cron import ambiguity
 from operations.definitions.option_checks import templates_without_braces
 from operations.observability import logs
 from sekali import discovery, env, lazy
+from sekali.annotations import signature_of
 from sekali.conf import conf
 from sekali.database import is_postgres, require_postgres
 from sekali.middleware import installed
@@ -218,7 +219,7 @@ def deployed_mistakes(tasks: list[Any]) -> list[CheckMessage]:
 def _lease_keys_without_braces(name: str, function: Any) -> Iterator[CheckMessage]:
     for wrapper in marks.of(function):
         key = vars(wrapper)[marks.KEY]
-        parameters = inspect.signature(wrapper).parameters  # type: ignore[arg-type]
+        parameters = signature_of(wrapper).parameters  # type: ignore[arg-type]
         for word in _constant_words(key):
             if word in parameters and _may_identify(parameters[word]):
                 yield checks.Warning(
