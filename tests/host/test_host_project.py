@@ -241,7 +241,7 @@ def test_a_post_and_a_job_reach_every_extra(name, host, original, lab, tmp_path)
     shutil.copytree(original.python.parents[1], environment, symlinks=True, copy_function=os.link)
     host.python = environment / "bin" / "python"
     everything = f"sekali[{','.join(EXTRAS)}] @ {original.source}"
-    install(host.python, everything, *VERSIONS[name][1], *OPTIONAL)
+    install(host.python, everything, *VERSIONS[name], *OPTIONAL)
     host.append("shop/settings.py", EXTRAS_SETTINGS)
     host.append("parcels/tasks.py", TASKS)
     with receiver(lab.port()) as received, host:
