@@ -69,4 +69,5 @@ def test_the_main_guarantees_hold(suite, tmp_path):
         assert f"{found[part]}.".startswith(f"{start}."), part
 
     options = ("-m", "pytest", "-q", "-p", "no:cacheprovider", f"--basetemp={tmp_path / 'runs'}")
+    options += ("-W", "ignore:'_UnionGenericAlias'")  # from drf-spectacular before 0.30
     run(python, *options, *TESTS[suite], cwd=TREE, env=env)
