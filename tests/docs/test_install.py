@@ -13,9 +13,10 @@ from tests.host.installation import run, wheel
 pytestmark = [pytest.mark.release, pytest.mark.timeout(900)]
 
 PINS = "Django==5.2.1 'celery[redis]==5.4.0' redis==4.6.0 djangorestframework==3.15.1"
+PYTHON = f"--python {sys.executable}"
 PROJECTS = {
-    "pip": f"uv venv --seed && uv pip install {PINS} kombu==5.4.2 billiard==4.2.0",
-    "uv": f"uv init --bare --name mysite && uv add {PINS}",
+    "pip": f"uv venv {PYTHON} --seed && uv pip install {PINS} kombu==5.4.2 billiard==4.2.0",
+    "uv": f"uv venv {PYTHON} && uv init {PYTHON} --bare --name mysite && uv add {PINS}",
 }
 POSTGRES = (
     'DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "unused"}}\n'

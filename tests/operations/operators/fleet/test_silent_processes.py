@@ -1,5 +1,6 @@
 """A process that has stopped reporting is down, or cannot reach the database."""
 
+import re
 from datetime import timedelta
 
 import pytest
@@ -57,8 +58,9 @@ def test_a_rotated_password_on_a_real_worker_and_beat(site, mail_task, postgres)
     as_superuser("ALTER ROLE rotated PASSWORD 'new'")
     as_superuser("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'rotated'")
     for process in processes:
-        wait_until(lambda process=process: "node_not_recorded" in process.output())
-        assert "password authentication failed" in process.output()
+        # The first warning may be about the terminated connection.
+        warning = re.compile("node_not_recorded.*password authentication failed")
+        wait_until(lambda process=process, warning=warning: warning.search(process.output()))
     Node.objects.update(seen_at=Now() - timedelta(minutes=1))
     BrokerMark.objects.update(confirmed_at=Now() - timedelta(minutes=1))
     assert blamed() == [["database"], ["database"]]
