@@ -27,7 +27,7 @@ def on_sqlite():
     try:
         yield
     finally:
-        # Django never closes a database in memory, and Python 3.13 warns of an open one.
+        # Django never closes a database in memory, and Python warns of an open one.
         if opened := connections["default"].connection:
             opened.close()
         connections["default"] = postgres
