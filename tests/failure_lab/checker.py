@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from fnmatch import fnmatch
 
+from django.conf import settings
 from django.db import connection
 
 from inventory.models import OwnedItem, Product
@@ -289,6 +290,8 @@ def nothing_grows(run: Evidence) -> Iterator[str]:
     """What processes use that live on, database sessions, metrics, and the disk."""
     for name, samples in run.usage.items():
         least = DISPATCHER_THREADS if fnmatch(name, "dispatcher-* threads") else 0
+        if fnmatch(name, "api-* child threads"):
+            least = 1 + settings.SEKALI_API_THREADS  # gunicorn starts a thread when it is needed
         series = [(at, max(value, least)) for at, value in samples]
         allowed = next((most for what, most in MOST_GROWTH.items() if name.endswith(what)), None)
         if allowed and name.startswith("api") and name.endswith("descriptors"):

@@ -12,7 +12,7 @@ TAKEOVER = [2] * 10 + [7] * 2 + [8] * 5
 
 def violations(name, values):
     series = [(10.0 * number, value) for number, value in enumerate(values)]
-    return list(nothing_grows(SimpleNamespace(usage={name: series})))
+    return list(nothing_grows(SimpleNamespace(usage={name: series}, threads={})))
 
 
 def test_a_dispatcher_that_takes_over_has_no_leak():
@@ -29,3 +29,8 @@ def test_a_dispatcher_that_takes_over_has_no_leak():
 )
 def test_other_growth_is_a_leak(name, values, violation):
     assert violations(name, values) == [violation]
+
+
+def test_the_api_may_start_its_threads_late():
+    assert violations("api-2 child threads", [5, 5, *[6] * 7, 9, *[11] * 5]) == []
+    assert violations("api-2 child threads", range(5, 20)) != []  # the negative control
