@@ -364,7 +364,6 @@ def test_a_rollback_reads_an_earlier_call_as_django_reads_a_hook(call):
 
         earlier = sys.gettrace()
         with suppress(KeyError), transaction.atomic():
-            sys._getframe().f_trace_opcodes = True  # Python 3.12 needs this first
             sys.settrace(trace)
             raise KeyError
         sys.settrace(earlier)
