@@ -10,19 +10,22 @@ from django.test.testcases import LiveServerThread
 from playwright.sync_api import expect
 
 from locks import Lease
-from operations.models import DeadLetter, ReplayRun
+from operations.models import DeadLetter, Operation, ReplayRun
 from tests.lab.admin_in_browser import HIDDEN_AT_THE_SIDE, send_password
 from tests.lab.chromium import browser, new_context
 from tests.lab.waiting import PATIENCE
 from tests.operations.admin.call_pages import ADMIN
+from tests.operations.celery.tasks.canvas_app import Tasks
+from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 from tests.operations.operators.dead_letters.dead import advance, dead_letter
 
-__all__ = ["browser"]
+__all__ = ["_own_applications", "browser", "durable_app"]
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks", "own_kinds")]
 
 SHOPS_POLICY = "config.middleware.ContentPolicyMiddleware"
 CONSOLES_POLICY = "operations.http.content_policy.ContentPolicyMiddleware"
+LINE = "text-decoration-line"
 #: Like Unfold, it strips the browser's styles, and needs eval() to hide a dialog.
 THEME = """
 {% extends "admin/base.html" %}
@@ -94,3 +97,16 @@ def test_leases_are_readable_on_a_desktop_and_a_telephone(visit):
         page.set_viewport_size({"width": 390, "height": 720})
         button = page.get_by_role("button", name="Release").bounding_box()
         assert button["x"] + button["width"] <= 390
+
+
+def test_only_links_in_text_are_underlined(visit, durable_app, tmp_path):
+    """With Django's own styles, which underline every link."""
+    (tmp_path / "admin/base_site.html").unlink()
+    tasks = Tasks(durable_app)
+    (tasks.part.s("a") | tasks.body.s()).delay()
+    with visit() as (page, site):
+        page.goto(f"{site}{ADMIN}/operation/{Operation.objects.get().pk}/change/")
+        expect(page.locator(".canvas-links a").first).to_have_css(LINE, "underline")
+        expect(page.locator(".canvas-picture a").first).to_have_css(LINE, "none")
+        page.goto(f"{site}{ADMIN}/operation/?kind=celery:shop.part")
+        expect(page.locator("a.chip")).to_have_css(LINE, "none")
