@@ -22,6 +22,7 @@ class KindsBefore:
         self._tables = registry._kinds, submission._refused_until
         self._kinds, self._refusals = dict(registry._kinds), dict(submission._refused_until)
         self._invalidators = [(each.invalidated_by, [*each.invalidated_by]) for each in entries()]
+        self._postponed = discovery.postponed, [*discovery.postponed]
 
     def restore(self) -> None:
         """Undo any change. One that was not announced fails the test."""
@@ -34,6 +35,9 @@ class KindsBefore:
                 table.update(before)
         for names, earlier in self._invalidators:
             names[:] = earlier
+        # A later test's command would declare the tasks of an application that this test has made.
+        postponed, inherited = self._postponed
+        postponed[:] = [each for each in postponed if each in inherited]
         if changed and not self.may_change:
             pytest.fail(f"Use the fixture own_kinds: the test has changed {sorted(changed)}.")
 
