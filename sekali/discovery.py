@@ -74,13 +74,11 @@ def finish_for_operators(*, is_command: bool = False) -> None:
         # Import the URLconf first. It is appended because finish() works from the end of the list.
         postponed.append(import_urls)
     while postponed:
-        token = is_for_request.set(not is_command)
         try:
-            finish()
+            with is_for_request.set(not is_command):
+                finish()
         except Exception:
             log.exception("tasks_not_imported")
-        finally:
-            is_for_request.reset(token)
 
 
 def import_urls() -> None:

@@ -20,11 +20,8 @@ _left: ContextVar[float | None] = ContextVar("locks_cache_budget", default=None)
 @contextmanager
 def one_request() -> Iterator[None]:
     """Limit the total time that the block waits for the cache."""
-    token = _left.set(TIMEOUTS * conf.CACHE_TIMEOUT)
-    try:
+    with _left.set(TIMEOUTS * conf.CACHE_TIMEOUT):
         yield
-    finally:
-        _left.reset(token)
 
 
 @contextmanager

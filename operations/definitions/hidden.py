@@ -171,7 +171,7 @@ class Filter:
         with self.applied():
             return hidden_text.key(redaction.redact(redaction.redact_key(key)), template)
 
-    def applied(self) -> AbstractContextManager[None]:
+    def applied(self) -> AbstractContextManager[object]:
         """Return a context manager in which ``redaction`` and all logs use this filter."""
         texts = self._texts if hidden_text.is_on() else []
         return redaction.hiding([*self.values, *(text for text in texts if len(text) < _QUOTED)])

@@ -5,14 +5,12 @@ import time
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 
-from sekali.context_values import holding
-
 _deadline: ContextVar[float] = ContextVar("sekali_call_deadline", default=math.inf)
 
 
-def within(seconds: float) -> AbstractContextManager[None]:
+def within(seconds: float) -> AbstractContextManager[object]:
     """Set a deadline for the block, which :func:`left` reports. An earlier outer deadline stays."""
-    return holding(_deadline, min(_deadline.get(), time.monotonic() + seconds))
+    return _deadline.set(min(_deadline.get(), time.monotonic() + seconds))
 
 
 def left() -> float:

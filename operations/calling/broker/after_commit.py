@@ -3,8 +3,8 @@
 The calls are already stored, so the dispatcher makes up for a message that could not be published.
 """
 
-from collections.abc import Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from contextvars import ContextVar
 
 from django.db import transaction
@@ -12,7 +12,6 @@ from django.db import transaction
 from operations.calling.broker.selection import get_broker
 from operations.observability import logs
 from operations.store.waiting.messages import Envelope
-from sekali.context_values import holding
 
 log = logs.get_logger(__name__)
 
@@ -35,6 +34,8 @@ def publish(*envelopes: Envelope) -> None:
         log.exception("message_not_published", extra={"operation_id": str(envelopes[0].id)})
 
 
-def collecting() -> AbstractContextManager[list[Envelope]]:
+@contextmanager
+def collecting() -> Iterator[list[Envelope]]:
     """Put what this block would publish into a list, for code that must not wait for the broker."""
-    return holding(_collected, list[Envelope]())
+    with _collected.set(collected := list[Envelope]()):
+        yield collected

@@ -18,7 +18,6 @@ from operations.formats.celery_kinds import FOLLOW_UP_KEY
 from operations.formats.stored_call import StoredCall
 from operations.formats.task_ids import operation_id_of
 from operations.store.database import fetch_one
-from sekali.context_values import holding
 lazy from operations.running.attempts.claim import Claim
 
 #: Tells whether a call must not run because its parent was cancelled or its canvas was stopped. The
@@ -67,8 +66,8 @@ class Origin:
         self.calls[call.kind.name] += 1
         return f"{self.keys}:{self.calls[call.kind.name]:012x}"
 
-    def entered(self) -> AbstractContextManager[None]:
-        return holding(origin, self)
+    def entered(self) -> AbstractContextManager[object]:
+        return origin.set(self)
 
 
 origin: ContextVar[Origin | None] = ContextVar("origin_of_calls", default=None)

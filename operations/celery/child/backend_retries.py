@@ -16,7 +16,6 @@ from typing import Any
 
 from operations.celery.caller import hooks
 from operations.celery.calls import own_connection
-from sekali.context_values import holding
 
 #: The part of the task's remaining time in which the backend may try again. The last try can take
 #: as long once more, and handlers such as ``on_success()`` need the rest.
@@ -25,11 +24,11 @@ SHARE = 1 / 3
 _began: ContextVar[float | None] = ContextVar("limited_since", default=None)
 
 
-def limited(backend: Any) -> AbstractContextManager[None]:
+def limited(backend: Any) -> AbstractContextManager[object]:
     """Limit the backend's retries in this block to ``SHARE`` of the task's remaining time."""
     cls: type = backend.__class__
     _install(cls)
-    return holding(_began, time.monotonic())
+    return _began.set(time.monotonic())
 
 
 @cache

@@ -30,7 +30,6 @@ from operations.celery.calls import own_connection
 from operations.running.attempts import session, session_changes
 from operations.store.database import deadline, is_alive, poolers
 from operations.store.database.connecting import Connect, intercept
-from sekali.context_values import holding
 
 Raw = psycopg.Connection[Any]
 
@@ -99,25 +98,25 @@ _is_keeping: ContextVar[bool] = ContextVar("is_keeping", default=False)
 _connecting: ContextVar[_Connecting | None] = ContextVar("connecting", default=None)
 
 
-def for_task() -> AbstractContextManager[None]:
+def for_task() -> AbstractContextManager[object]:
     """Return a context in which this thread's new connections reuse the kept sessions."""
     _install()
-    return holding(_task, (os.getpid(), threading.get_ident()))
+    return _task.set((os.getpid(), threading.get_ident()))
 
 
-def instead_of_closing(fixup: Any) -> AbstractContextManager[None]:
+def instead_of_closing(fixup: Any) -> AbstractContextManager[object]:
     """Return a context in which closing a connection keeps its session.
 
     It surrounds only Celery's clean-up. If a task closes a connection itself, the session ends.
     """
-    return holding(_is_keeping, _is_in_task() and not getattr(fixup, "db_reuse_max", None))
+    return _is_keeping.set(_is_in_task() and not getattr(fixup, "db_reuse_max", None))
 
 
 def _is_in_task() -> bool:
     return _task.get() == (os.getpid(), threading.get_ident())
 
 
-def _briefly() -> AbstractContextManager[None]:
+def _briefly() -> AbstractContextManager[object]:
     return deadline.within(min(own_connection.BRIEF, own_connection.seconds_left() / 10))
 
 
@@ -129,7 +128,7 @@ def _connect(connect: Connect, db: Any, parameters: dict[str, Any]) -> Any:
     database.note_connection(now)
     connecting = _Connecting(kept := _take(db.alias, database))
     try:
-        with holding(_connecting, connecting):
+        with _connecting.set(connecting):
             raw = connect(db, parameters)
     finally:
         if connecting.offer:

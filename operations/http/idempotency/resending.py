@@ -235,11 +235,8 @@ def _adding(request: Any, entries: dict[str, str]) -> Iterator[None]:
 @contextmanager
 def _noting_ids() -> Iterator[list[uuid.UUID]]:
     ids: list[uuid.UUID] = []
-    token = _ids.set(ids)
-    try:
+    with _ids.set(ids):
         yield ids
-    finally:
-        _ids.reset(token)
 
 
 def _is_session_modified(request: Any) -> bool:

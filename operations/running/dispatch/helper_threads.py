@@ -142,12 +142,11 @@ def enabled(
     :param on_stall: is called when a step has stopped making progress
     """
     helpers = _Helpers(guard, on_stall)
-    token = _current.set(helpers)
     with as_default(_copy_of(connections[DEFAULT_DB_ALIAS])):
         try:
-            yield
+            with _current.set(helpers):
+                yield
         finally:
-            _current.reset(token)
             helpers.stop()
             connections[DEFAULT_DB_ALIAS].close()
 

@@ -54,11 +54,10 @@ class Agenda:
     def round(self) -> Iterator[None]:
         """Run the block as one round: remember its searches, and skip those known to be empty."""
         self._round += 1
-        token = _current.set(self)
         try:
-            yield
+            with _current.set(self):
+                yield
         finally:
-            _current.reset(token)
             self._empty = set()
 
     def ask(self, fetch: Callable[[str], list[Row]]) -> None:

@@ -25,7 +25,6 @@ from psycopg.pq import TransactionStatus
 
 from operations.store.database import poolers
 from sekali import fork_gate
-from sekali.context_values import holding
 from sekali.error_causes import causes_of
 
 #: After ``USUAL`` seconds without a response, a second connection asks whether the server is busy.
@@ -74,7 +73,7 @@ _limits: ContextVar[_Limits] = ContextVar("database_deadlines", default=_NONE)
 
 def within(
     seconds: float, *, to_connect: float | None = None, in_all: float = math.inf
-) -> AbstractContextManager[None]:
+) -> AbstractContextManager[object]:
     """Return a context that waits at most ``seconds`` for each response of the database.
 
     If such contexts are nested, the shortest limit applies.
@@ -85,21 +84,19 @@ def within(
     outer = _limits.get()
     to_connect = min(to_connect or seconds, outer.to_connect)
     until = min(time.monotonic() + in_all, outer.until)
-    return holding(
-        _limits, _Limits(min(seconds, outer.strict), outer.unless_busy, to_connect, until)
-    )
+    return _limits.set(_Limits(min(seconds, outer.strict), outer.unless_busy, to_connect, until))
 
 
-def unless_busy(seconds: float | None = None) -> AbstractContextManager[None]:
+def unless_busy(seconds: float | None = None) -> AbstractContextManager[object]:
     """Like :func:`within`, but wait for as long as the server says that it is at work.
 
     :param seconds: by default the limit of the enclosing block, or else ``USUAL``
     """
     outer = _limits.get()
     if not seconds and outer.unless_busy < math.inf:
-        return holding(_limits, outer)
+        return _limits.set(outer)
     usual = min(seconds or USUAL, outer.unless_busy)
-    return holding(_limits, _Limits(outer.strict, usual, outer.to_connect, outer.until))
+    return _limits.set(_Limits(outer.strict, usual, outer.to_connect, outer.until))
 
 
 def is_strict() -> bool:
@@ -158,7 +155,7 @@ def _is_busy(raw: psycopg.Connection[Any]) -> bool:
     try:
         connect = fork_gate.resting(after=HANDSHAKE)(psycopg.connect)
         with (
-            holding(_limits, _Limits(TO_RESPOND)),
+            _limits.set(_Limits(TO_RESPOND)),
             connect(info.dsn, autocommit=True, **server) as other,
         ):
             sessions = {"is_direct": poolers.is_direct(other), "silent": info.backend_pid}

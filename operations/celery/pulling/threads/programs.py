@@ -19,7 +19,6 @@ from typing import Any
 import psutil
 
 from operations.celery.pulling import processes
-from sekali.context_values import holding
 
 #: Helper processes that belong to no attempt. The first attempt that needs one starts it for the
 #: whole worker process.
@@ -94,5 +93,5 @@ def _noting(start: Callable[..., None]) -> Any:
     return noting
 
 
-def collecting() -> AbstractContextManager[Programs]:
-    return holding(_current, Programs())
+def collecting(programs: Programs) -> AbstractContextManager[object]:
+    return _current.set(programs)

@@ -85,7 +85,7 @@ class Watchdog:
     def watching(
         self, turn: str, claim: Claim, session: PooledSession, on_give_up: Callable[[], None]
     ) -> Iterator[None]:
-        with programs.collecting() as started:
+        with programs.collecting(started := programs.Programs()):
             watched = _Watched(turn, claim, session, soft_time_limit.timer(), started, on_give_up)
             self._watched.add(watched)
             try:
