@@ -1,13 +1,20 @@
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
 import pytest
 from django.contrib.auth import get_user_model
 from django.urls import reverse
 
-from locks import Lease, leased
+from locks import Lease, LeaseHeld, leased
+from locks.leases.acquiring import Acquirer
 from operations import NotReady, current_claim
 from operations.models import DeadLetter
 from operations.store.ended import dead_letters
 from tests.contract import feature
 from tests.contract.lease_features import SKIP
+from tests.lab.tenants import tenant
+from tests.lab.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 
@@ -84,3 +91,102 @@ def test_a_step_raises_and_a_helper_is_skipped(jobs, method):
         attempt = jobs.attempt(jobs.call(work)).history.get()
     assert (seen, attempt.error_type) == ([None], "LeaseHeld")
     assert "skipped" not in attempt.details
+
+
+@feature(SKIP)
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize(
+    ("holder", "is_skipped"), [("north", True), ("south", False), ("", False)], ids=str
+)
+def test_a_tenants_call_is_skipped_only_for_its_own_holder(
+    jobs, settings, atomic, holder, is_skipped
+):
+    settings.SEKALI_MIDDLEWARE = ["tests.lab.tenants.Middleware"]
+
+    @jobs.declare(atomic=atomic)
+    @leased("feed", ttl=600, if_held="skip")
+    def poll():
+        return "polled"
+
+    with tenant("north"):
+        row = jobs.call(poll)
+    with held_by(holder):
+        row = jobs.attempt(row)
+    assert (row.state, row.result) == ("done" if is_skipped else "pending", None)
+    if not is_skipped:
+        jobs.skip_wait()
+        assert jobs.attempt(row).result == "polled"
+
+
+@feature(SKIP)
+def test_a_call_that_has_waited_for_another_tenant_is_still_skipped_for_its_own(jobs, settings):
+    @jobs.declare()
+    @leased("feed", ttl=600, if_held="skip")
+    def poll():
+        return "polled"
+
+    settings.SEKALI_MIDDLEWARE = ["tests.lab.tenants.Middleware"]
+    with tenant(""):  # only the explicit scope names the tenant
+        row = jobs.call(poll, using={"scope": "north/imports"})
+    with held_by("south"):
+        assert jobs.attempt(row).state == "pending"
+    jobs.skip_wait()
+    with held_by("north"):
+        row = jobs.attempt(row)
+    assert (row.state, row.result) == ("done", None)
+
+
+@feature(SKIP)
+def test_a_helper_is_not_skipped_for_another_tenant(jobs, settings):
+    settings.SEKALI_MIDDLEWARE = ["tests.lab.tenants.Middleware"]
+
+    @leased("feed", ttl=600, if_held="skip")
+    def refresh():
+        return "refreshed"
+
+    with held_by("north"):
+        assert refresh() is None  # outside a tenant, where scope() raises an error
+        with tenant("north"):
+            assert refresh() is None
+        with tenant("south"), pytest.raises(LeaseHeld):
+            refresh()
+
+
+@feature(SKIP)
+def test_a_calls_helper_waits_for_another_tenant(jobs, settings, monkeypatch):
+    settings.SEKALI_MIDDLEWARE = ["tests.lab.tenants.Middleware"]
+
+    @leased("feed", ttl=600, if_held="skip")
+    def refresh():
+        return "refreshed"
+
+    @jobs.declare()
+    def work():
+        return refresh()
+
+    with tenant("north"):
+        row = jobs.call(work)
+    with held_by("south") as may_end:
+        monkeypatch.setattr(Acquirer, "_wait", lambda *_: may_end.set())
+        assert jobs.attempt(row).result == "refreshed"
+
+
+@contextmanager
+def held_by(name):
+    """Another thread runs a function of this tenant under the lease."""
+    has_begun, may_end = threading.Event(), threading.Event()
+
+    @tenant(name)
+    @leased("feed", ttl=600)
+    def hold():
+        has_begun.set()
+        may_end.wait(PATIENCE)
+
+    with ThreadPoolExecutor() as pool:
+        holder = pool.submit(hold)
+        try:
+            assert has_begun.wait(PATIENCE)
+            yield may_end
+        finally:
+            may_end.set()
+        holder.result()

@@ -22,6 +22,7 @@ from operations.operators.erasure import personal_data
 from operations.store.controls import kind_controls, quotas
 from operations.store.database import execute, fetch_all
 from tests.lab.accepting import operator
+from tests.lab.tenants import tenant
 from tests.operations.store.steps import in_thread
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
@@ -361,3 +362,58 @@ def test_ticks_follow_the_options_of_their_kind(db):
     assert runs() == 2
     expiring = Operation.objects.filter(expires_at__isnull=False)
     assert len(set(expiring.values_list("rate_key"))) == 2
+
+
+@pytest.fixture
+def of_north(db, report, settings):
+    settings.SEKALI_MIDDLEWARE = ["tests.lab.tenants.Middleware"]
+    with tenant("north"):
+        every_hour(report.using(scope="north/reports"))
+
+
+@pytest.mark.parametrize("action", ["pause", "resume", "run_now", "fire_early", "delete"])
+def test_a_tenant_changes_only_its_own_schedule(of_north, action):
+    with tenant("south"):
+        assert schedules.get("r") is None
+        with pytest.raises(ValueError, match="another tenant"):
+            getattr(schedules, action)("r")
+    assert not schedules.get("r").paused  # outside a tenant
+    assert not Operation.objects.exists()
+    with tenant("north"):
+        assert schedules.get("r").arguments["tenant"] == 7
+        getattr(schedules, action)("r")
+
+
+@pytest.mark.parametrize(
+    ("caller", "scope", "name"),
+    [
+        ("south", "", "r"),
+        ("northern", "", "r"),
+        ("south", "north/reports", "r"),
+        ("south", "north", "new"),
+        ("", "south", "r"),
+    ],
+)
+def test_a_tenant_saves_no_schedule_of_another(of_north, report, caller, scope, name):
+    before = list(StoredSchedule.objects.values())
+    with tenant(caller), pytest.raises(ValueError, match="another tenant"):
+        every_hour(report.using(scope=scope), name, tenant=8)
+    assert list(StoredSchedule.objects.values()) == before
+
+
+@pytest.mark.parametrize(("caller", "scope"), [("north", ""), ("", "north/other"), ("", "")])
+def test_its_tenant_and_code_outside_tenants_replace_a_schedule(of_north, report, caller, scope):
+    with tenant(caller):
+        every_hour(report.using(scope=scope), tenant=8)
+    row = StoredSchedule.objects.get()
+    assert (row.scope, row.payload["tenant"]) == (scope or caller, 8)
+
+
+def test_a_schedule_belongs_to_its_schema_without_middleware(db, report, monkeypatch):
+    monkeypatch.setattr(connection, "schema_name", "north", raising=False)
+    every_hour(report)
+    connection.schema_name = "south"
+    with pytest.raises(ValueError, match="another tenant"):
+        every_hour(report)
+    connection.schema_name = "public"
+    assert schedules.delete("r")
