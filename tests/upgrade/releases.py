@@ -23,8 +23,10 @@ COMMITS = {
     "0.15.0": "1560829b",
     "0.16.0": "b84e9cdf",
     "0.17.0": "f46fc2ce",
+    "0.18.0": "f5594585",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
+*_, PREVIOUS_VERSION = COMMITS
 #: Apps that were written for them.
 APPS = Path(__file__).parent / "released"
 

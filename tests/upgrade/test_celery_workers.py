@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 def test_each_call_of_an_old_or_a_new_web_process_runs_once(
     lab, postgres, broker, locks, tmp_path, tmp_path_factory
 ):
-    old = previous_release(tmp_path, tmp_path_factory) | {"SEKALI_DEFAULTS": "0.17"}
+    old = previous_release(tmp_path, tmp_path_factory)
     with OwnWorkerShop(
         lab, tmp_path / "shop", postgres.create("celery_deploy"), SEKALI="durable"
     ) as shop:
@@ -72,7 +72,7 @@ def test_what_the_previous_release_left_behind_can_be_acted_on(
     lab, postgres, broker, locks, tmp_path, tmp_path_factory
 ):
     """A key, a chord with a dead part, and two delayed calls."""
-    old = previous_release(tmp_path, tmp_path_factory) | {"SEKALI_DEFAULTS": "0.17"}
+    old = previous_release(tmp_path, tmp_path_factory)
     database = postgres.create("celery_left_behind")
     with OwnWorkerShop(
         lab, tmp_path / "shop", database, SEKALI="durable", SEKALI_UNDO_TIME="0.1"

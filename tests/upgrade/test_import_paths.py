@@ -11,8 +11,10 @@ from tests.upgrade.releases import PREVIOUS, check_out
 pytestmark = pytest.mark.slow
 
 PACKAGE = "(?:operations|locks|sekali)"
-#: Names of files, permissions, schedules and checks, which look like import paths.
-OTHER_NAME = re.compile(r"\w+\.(py|md|target|(add|view)_\w+|prune|audit_caches|[EWI]\d+)")
+#: Names of files, permissions, queues, schedules and checks, which look like import paths.
+OTHER_NAME = re.compile(
+    r"\w+\.(py|md|target|op(\.NAME)?|(add|view)_\w+|prune|audit_caches|[EWI]\d+)"
+)
 
 
 def paths_in(page):
@@ -35,14 +37,13 @@ def is_broken(path):
 def test_the_paths_of_the_previous_manual_still_import(tmp_path_factory):
     release = check_out(PREVIOUS, tmp_path_factory)
     pages = {release / "README.md", *release.glob("docs/**/*.md")}
-    pages.remove(release / "docs/reference/deprecated.md")  # the changelog removes all of these
     paths = {path for page in pages for path in paths_in(page.read_text())}
     assert {"operations.dead_letters.drift", "operations.schedules.run_now"} < paths
 
     changes = (TREE / "CHANGELOG.md").read_text().partition("\n### Removed")[2]
     removed = changes.partition("\n### ")[0]
     broken = {path: path.rpartition(".")[2] for path in paths if is_broken(path)}
-    assert "operations.celery.DurableTask" in broken  # the negative control
+    assert is_broken("operations.celery.DurableTask")  # the negative control
     assert [
         path for path, name in broken.items() if f"`{name}`" not in removed and path not in removed
     ] == []

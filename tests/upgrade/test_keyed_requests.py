@@ -1,4 +1,4 @@
-"""A repeat is recognized whichever release has stored its key, and whichever it reaches."""
+"""A repeat is recognized whichever release has stored its key, also by the previous release."""
 
 import json
 import sys
@@ -8,7 +8,7 @@ import pytest
 
 from deploy.local import TREE
 from tests.host.installation import WHEEL, HostProject
-from tests.upgrade.releases import COMMITS, check_out
+from tests.upgrade.releases import COMMITS, PREVIOUS_VERSION, check_out
 
 pytestmark = pytest.mark.slow
 
@@ -49,11 +49,8 @@ def send(release, *sent, **env):
     return release.run(PROJECT / "send.py", *sent, **env).split()
 
 
-@pytest.mark.parametrize("defaults", ["0.17", pytest.param("", marks=pytest.mark.release)])
-def test_web_processes_of_0_17_and_of_this_release_know_each_others_keys(releases, defaults):
-    """Without ``SEKALI_DEFAULTS``, 0.17.0 stores plain fingerprints."""
-    old, new = releases("0.17.0")
-    old.env["SEKALI_DEFAULTS"] = defaults
+def test_web_processes_of_the_previous_release_and_of_this_one_know_each_others_keys(releases):
+    old, new = releases(PREVIOUS_VERSION)
     old.run("-m", "django", "migrate")
     assert send(old, *requests("before")) == FIRST
 
@@ -63,29 +60,41 @@ def test_web_processes_of_0_17_and_of_this_release_know_each_others_keys(release
     assert send(new, *requests("old")) == AGAIN
 
 
-@pytest.mark.in_ci("middleware")
+@pytest.mark.parametrize("defaults", ["0.17", pytest.param("", marks=pytest.mark.release)])
+def test_the_keys_of_0_17_are_known(releases, defaults):
+    """Without ``SEKALI_DEFAULTS``, 0.17.0 stores plain fingerprints."""
+    old, new = releases("0.17.0")
+    old.env["SEKALI_DEFAULTS"] = defaults
+    old.run("-m", "django", "migrate")
+    assert send(old, *requests("before")) == FIRST
+
+    new.run("-m", "django", "migrate")
+    assert send(new, *requests("before"), *requests("new")) == AGAIN + FIRST
+
+
+@pytest.mark.in_ci("middleware-*")
+@pytest.mark.parametrize("version", ["0.17.0", PREVIOUS_VERSION])
 @pytest.mark.parametrize("env", [{}, {"SCHEMAS": "1"}], ids=["middleware", "schemas"])
-def test_no_resend_of_a_tenant_or_an_api_key_runs_in_both_releases(releases, env):
+def test_no_resend_of_a_tenant_or_an_api_key_runs_in_both_releases(releases, env, version):
     def ask(release, *clients_and_keys):
         views = "pay", "bill", "plain", "key", "service"
         sent = (f"/{view}:{each}" for each in clients_and_keys for view in views)
         return release.run(PROJECT / "tenants.py", *sent, **env).split()
 
     first, again = ["201", "202", "202", "201", "201"], ["repeat"] * 5
-    old, new = releases("0.17.0")
-    old.env["SEKALI_DEFAULTS"] = "0.17"
+    old, new = releases(version)
+    if version == "0.17.0":
+        old.env["SEKALI_DEFAULTS"] = "0.17"
     old.run("-m", "django", "migrate")
     assert ask(old, "north:before") == first
 
     new.run("-m", "django", "migrate")
     assert ask(new, "north:before", "north:new") == again + first
-    # 0.17.0 can't find a key whose scope has gained the tenant, so it asks for another try.
-    later = ["409", "503", *(["503", "409", "409"] if env else ["repeat"] * 3)]
-    assert ask(old, "north:new", "north:old") == later + first
-    assert ask(new, "north:old", "north:new") == again + again
-
     assert ask(new, "south:new") == ["201", "202", "202", "409", "409"]
-    assert ask(new, "south:old")[3:] == ask(old, "south:new")[3:] == ["409", "409"]
+    if version == PREVIOUS_VERSION:
+        assert ask(old, "north:new", "north:old") == again + first
+        assert ask(new, "north:old", "north:new") == again + again
+        assert ask(new, "south:old")[3:] == ask(old, "south:new")[3:] == ["409", "409"]
 
 
 def test_the_keys_of_0_10_are_known(releases):
@@ -100,7 +109,7 @@ def test_the_keys_of_0_10_are_known(releases):
 
 
 @pytest.mark.release
-def test_0_15_and_this_release_know_each_others_keys_with_and_without_a_user(releases):
+def test_the_keys_of_0_15_are_known_without_a_user(releases):
     def export(release, token, *names):
         sent = (f"/export:{name * 11}:{{}}" for name in names)
         return release.run(PROJECT / "send.py", *sent, TOKEN=token).split()
@@ -110,19 +119,12 @@ def test_0_15_and_this_release_know_each_others_keys_with_and_without_a_user(rel
     assert export(old, "north", "before") == ["201"]
     new.run("-m", "django", "migrate")
     assert export(new, "north", "before", "new") == ["repeat", "201"]
-    assert export(old, "north", "new", "old") == ["repeat", "201"]
-    assert export(new, "north", "new", "old") == ["repeat", "repeat"]
-    # Credentials count only if this release has both stored the key and got the duplicate.
-    assert export(new, "south", "before", "old", "new") == ["repeat", "repeat", "409"]
-    assert export(old, "south", "new") == ["repeat"]
-
-    assert send(new, *requests("new")) == FIRST
-    assert send(old, *requests("new"), *requests("old")) == AGAIN + FIRST
-    assert send(new, *requests("old")) == AGAIN
+    # Credentials count only if the release that has stored the key knew of them.
+    assert export(new, "south", "before", "new") == ["repeat", "409"]
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("version", ["0.11.0", "0.12.0", "0.17.0"])
+@pytest.mark.parametrize("version", ["0.11.0", "0.12.0", "0.17.0", PREVIOUS_VERSION])
 def test_a_second_click_gets_the_result_that_another_release_has_stored(releases, version):
     results = {"token": "/thanks", "field": "/thanks", "app": "/thanks", "script": "200"}
     if version != "0.11.0":
@@ -137,6 +139,6 @@ def test_a_second_click_gets_the_result_that_another_release_has_stored(releases
     submit(old, "before")
     new.run("-m", "django", "migrate")
     submit(new, "before")
-    if version == "0.17.0":
+    if version == PREVIOUS_VERSION:
         submit(new, "new")
         submit(old, "new")

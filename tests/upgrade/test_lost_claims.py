@@ -28,7 +28,7 @@ def unsafe():
 
 
 def test_a_new_worker_rescues_them(lab, postgres, broker, locks, tmp_path, tmp_path_factory):
-    old = previous_release(tmp_path, tmp_path_factory) | {"SEKALI_DEFAULTS": "0.17"}
+    old = previous_release(tmp_path, tmp_path_factory)
     # The resource's lease outlasts the test, unless the rescuer releases it by the claim's name.
     env = {"SEKALI": "durable", "SEKALI_CLAIM_TTL": "16", "SEKALI_LEASE_TTL": "3600"}
     with OwnWorkerShop(lab, tmp_path / "shop", postgres.create("lost_claims"), **env) as shop:

@@ -125,7 +125,7 @@ def deployed(lab, commit, apps, tmp_path_factory):
         try:
             with Stack(lab, url, env=env, name=f"rolling-{commit}-{apps}") as stack:
                 old = Release(stack, "old", check_out(commit, tmp_path_factory))
-                if commit == PREVIOUS:
+                if commit == COMMITS["0.17.0"]:
                     old.env["SEKALI_DEFAULTS"] = "0.17"
                 old.migrate()
                 (tables,) = database.execute(TABLES).fetchone()
@@ -182,7 +182,7 @@ def test_an_old_web_process_stores_calls_throughout_the_upgrade(
         assert database.execute(ours).fetchall() == [("done",)]
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.17.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.17.0", "0.18.0"])
 def test_what_a_release_left_waiting_runs_once_on_celery_worker(
     lab, postgres, broker, locks, cache_server, tmp_path_factory, release
 ):

@@ -21,24 +21,7 @@ pytestmark = pytest.mark.slow
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``CHANGELOG.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = [
-    ("", r"json\.behind_dead$", "read `blocked` instead of `behind_dead`"),
-    ("", r"^ROWS: operation\.deployment$", "A new operation records its deployment"),
-    ("sekali calls bulk-cancel", '--reason "" .*: exit$', "An empty `--reason` exits with 2"),
-    ("sekali calls bulk-cancel", r"json\.dead$", "the dead calls that a cancel leaves"),
-    (
-        "sekali dead-letters replay",
-        r"^ROWS: operation\.error\.type$",
-        "A call that is discarded from now on has the error type",
-    ),
-    ("sekali tasks list", r"^doctor .*json\.queues$", "`doctor`'s check `queues`"),
-    (
-        "sekali tasks list",
-        r"^doctor .*json\.(dispatcher\.action|unserved queues|workers)$",
-        "Your `celery worker` runs operations too",
-    ),
-    ("sekali tasks list", r"json\.rerun_lost(_reason)?$", '`rerun_lost="declared"` is the default'),
-]
+DIFFERENCES = []
 
 
 def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():
@@ -77,7 +60,6 @@ def test_only_the_listed_results_differ(lab, postgres, broker, tmp_path, tmp_pat
         return [json.loads(line) for line in (project.path / "results").read_text().splitlines()]
 
     old = project("old", check_out(PREVIOUS, tmp_path_factory), postgres.url_of("old"), 3)
-    old.env["SEKALI_DEFAULTS"] = "0.17"
     ids = old.run("-c", "import django; django.setup(); import fill").splitlines()[-1]
     new = project("new", TREE, postgres.create("new", "old"), 4)
     with ThreadPoolExecutor() as threads:

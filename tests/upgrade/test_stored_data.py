@@ -186,7 +186,7 @@ print(json.dumps([{", ".join(expressions)}], default=str))
     return json.loads(project.run("-c", code, **env).splitlines()[-1])
 
 
-@pytest.mark.in_ci("0.17.0-*")
+@pytest.mark.in_ci("0.17.0-none", "0.18.0-*")
 @pytest.mark.parametrize(
     ("release", "defaults"), [*((each, "none") for each in [*COMMITS][2:]), ("0.17.0", "0.17")]
 )
@@ -214,17 +214,19 @@ def test_a_projects_tasks_steps_and_responses_go_on(
         expected += ["order"] * (minor >= 10)
         operator = "User.objects.create_superuser('operator')"
         *_, response = evaluate(project, operator, "begin_journey()", "order(1)", **old)
-        callers = ["base"] * (minor >= 4) + ["durable"] * (minor >= 5)
+        callers = ["base"] * (4 <= minor < 18) + ["durable"] * (minor >= 5)
         if "base" in callers:
             evaluate(project, "call_tasks('base')", "leave_dead_letter()", BASE_CLASS="1", **old)
-            expected += ["dead urgent 3"]
+        elif callers:
+            evaluate(project, "leave_dead_letter()", **old)
+        expected += ["dead urgent 3"] * bool(callers)
         if "durable" in callers:
             evaluate(project, "call_tasks('durable')", **old)
         for each in callers:
             expected += [f"{each}-usual celery {UUID(int=7)!r}"]
             expected += [f"{each}-urgent urgent 1", f"{each}-long urgent 2"]
         encrypted = "SELECT FROM operations_step WHERE result ~ 'encrypted_result'"
-        assert database.execute(encrypted).rowcount == (defaults == "0.17")
+        assert database.execute(encrypted).rowcount == (2 if minor >= 18 else defaults == "0.17")
 
         resends = [f"call_tasks({each!r})" for each in callers]
         same, other, *_ = evaluate(project, "order(1)", "order(2)", "end_journey()", *resends)

@@ -5,19 +5,14 @@ import redis
 from django.conf import settings
 from django.contrib.auth.models import User
 from django.db.models.functions import Now
+from earlier import execute, submit
 
 from inventory.models import Product
 from operations.models import Operation
 
-try:
-    from operations.attempts import execute
-    from operations.submission import submit
-except ImportError:
-    from operations.executor import execute
-    from operations.intake import submit
-
 Product.objects.create(sku="a", name="A", price_minor=100, currency="eur", available=10)
 owner, kind = User.objects.create(username="buyer").pk, "purchases.purchase"
+locks_url = getattr(settings, "SEKALI_LOCKS_URL", None) or settings.LOCKS_URL
 for fault in ({"mode": "error"}, {"mode": "drop_reply", "reads": True}):
     url = settings.STRIPE_API_BASE.replace("gateway", "faults")
     httpx.put(url, json={"gateway": fault}, trust_env=False)
@@ -25,6 +20,6 @@ for fault in ({"mode": "error"}, {"mode": "drop_reply", "reads": True}):
         key = f"{fault['mode']}-{attempts}"
         id = submit(kind, owner=owner, key=key, data={"sku": "a"}).operation["id"]
         for _ in range(attempts):
-            redis.from_url(settings.LOCKS_URL).flushdb()  # keeps the breaker closed
+            redis.from_url(locks_url).flushdb()  # keeps the breaker closed
             Operation.objects.filter(pk=id).update(not_before=Now())
             execute(id, kind, process="old:1")

@@ -7,20 +7,15 @@ from uuid import UUID
 
 from django.contrib.auth.models import User
 from django.test import Client
+from earlier import execute, review, tokens
 
 from operations.models import DeadLetter
 
 user = User.objects.create_superuser("operator")
 if find_spec("operations.executor"):
-    from operations import executor, review, tokens
-
     author = user.pk
 else:
-    from operations.attempts import executor
-    from operations.controls import kind_controls
-    from operations.controls.audit import Author
-    from operations.dead_letters import review
-    from operations.http import tokens
+    from earlier import Author, kind_controls
 
     author = Author(user.username, user.pk)
     kind_controls.change("parcels.hold", author, "before the upgrade", paused=True)
@@ -50,6 +45,6 @@ for state in [
     if state == "cancelled":
         client.post(f"/api/v1/operations/{id}/cancel", {}, "application/json")
     elif state != "pending":
-        executor.execute(id, "parcels.send", process="old/1")
+        execute(id, "parcels.send", process="old/1")
     if decide := {"replayed": review.replay, "discarding": review.discard}.get(state):
         decide(DeadLetter.objects.get(operation=id), by=author, reason="before the upgrade")

@@ -4,10 +4,7 @@ from datetime import timedelta
 from decimal import Decimal
 
 from deliveries.operations import count, load, lose, notify, rest, send
-
-from operations.attempts import execute
-from operations.broker import get_broker
-from operations.dispatch.dispatcher import Dispatcher
+from earlier import Dispatcher, execute, get_broker
 
 handles = [
     send.enqueue(),

@@ -14,7 +14,7 @@ PARCEL = UUID(int=7)
 
 
 def attempt(id):
-    from operations.attempts import execute  # only the earlier release makes attempts here
+    from earlier import execute  # only the earlier release makes attempts here
 
     execute(id, Operation.objects.get(pk=id).kind, process="old/1")
 
