@@ -28,7 +28,9 @@ _BEFORE, _AFTER = f"SAVEPOINT {_SAVEPOINT}; ", f"\n; RELEASE {_SAVEPOINT}"
 _UNDO = f"ROLLBACK TO {_SAVEPOINT}; RELEASE {_SAVEPOINT}"
 _SELECT = re.compile(r"[\s(]*(?:select|with)\b", re.IGNORECASE)
 _MORE_THAN_A_READ = re.compile(
-    r";\s*\S|\b(?:insert|update|delete|merge|into|share|pg_export_snapshot)\b", re.IGNORECASE
+    r";\s*\S|\b(?:insert|update|delete|merge|into|share|pg_export_snapshot"
+    r"|operations_insert_calls)\b",
+    re.IGNORECASE,
 )
 #: In one transaction, at most this many SELECTs that call a function with possible side effects get
 #: a savepoint. Such a function may write, and its savepoint then takes a transaction id.

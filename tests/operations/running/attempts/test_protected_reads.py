@@ -5,6 +5,7 @@ from django.db import DataError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from operations.running.attempts import cancelled_reads
+from operations.store.accepting import plain_calls
 from tests.operations.running.attempts.running import sql
 
 pytestmark = pytest.mark.slow
@@ -34,3 +35,8 @@ def test_a_read_that_fails_is_logged_as_it_was_written(protected):
     with CaptureQueriesContext(connection) as log, pytest.raises(DataError), transaction.atomic():
         sql("SELECT 1 / 0")
     assert "SELECT 1 / 0" in [query["sql"] for query in log]
+
+
+def test_storing_a_call_is_no_read(database):
+    assert cancelled_reads._only_reads("SELECT * FROM other_function()")
+    assert not cancelled_reads._only_reads(plain_calls._STORE_UNCHECKED)
