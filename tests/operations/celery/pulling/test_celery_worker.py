@@ -6,7 +6,7 @@ from celery import Celery
 from deploy.local import platform_commands
 from operations.calling.broker import get_broker, selection
 from operations.calling.broker.messages import Outgoing, queue_name
-from operations.celery.pulling.sending import carries_wake_ups
+from operations.celery.pulling.sending import CeleryBroker, carries_wake_ups
 from operations.models import Node, Operation
 from operations.store.controls import workers
 from tests.lab.accepting import accept
@@ -77,6 +77,33 @@ def test_neither_backlog_starves_the_other(stack):
     done = Operation.objects.filter(pk__in=backlog, state="done")
     wait_until(lambda: done.count() >= 3 <= worker.output().count("The task has paused"))
     assert done.count() < 50 > worker.output().count("The task has paused")
+
+
+@pytest.mark.slow
+@pytest.mark.in_ci("prefetching")
+@pytest.mark.parametrize("env", [{}, {"NO_PREFETCH": "1"}], ids=["prefetching", "one at a time"])
+def test_short_tasks_and_short_operations_share_the_worker(stack, env):
+    """With a whole turn after each task, the operations would be done long before the tasks."""
+    jobs("looking", 300, app="beside")
+    for _ in range(40):
+        selection.application().send_task("beside.look")
+    worker = start(stack, **env)
+    wait_until(lambda: worker.output().count("The task sees") == 40)
+    assert 0 < worker.output().rpartition("The task sees")[0].count("attempt_finished") < 200
+
+
+@pytest.mark.parametrize("priority", [None, 5])
+def test_wake_ups_have_the_default_priority_of_tasks(broker, priority):
+    changes = {"broker_url": broker.url, "task_default_priority": priority}
+    with Celery(set_as_current=False, fixups=[], changes=changes) as app:
+        sender = CeleryBroker(app)
+        sender._send([Outgoing(LOCAL, "id", LOCAL)])
+        assert sender.count_ready(LOCAL) == 1
+        with app.connection_for_read() as connection:
+            message = connection.default_channel.basic_get(queue_name(LOCAL), no_ack=True)
+        for _, closing in sender._idle:
+            closing.close()
+    assert message.properties["priority"] == (priority or 0)
 
 
 @pytest.mark.slow

@@ -12,6 +12,7 @@ from operations.operators.diagnostics.doctor import examine
 from operations.operators.diagnostics.doctor.kinds import examine_kinds
 from operations.operators.diagnostics.figures import kind_status, waiting
 from operations.store.controls import kind_controls, pauses
+from operations.store.database import execute
 from operations.store.ending import deferral
 from tests.lab.waiting import wait_until
 from tests.operations.admin.conftest import chief, staff
@@ -76,6 +77,28 @@ def test_a_retry_that_is_routed_there_waits_too(durable_app, tasks):
     testing.drain(once=True)
     dispatching.step()
     assert (Operation.objects.get().attempts, starts(call)) == (1, False)
+
+
+def test_tasks_that_share_a_resume_rate_take_turns(tasks, monkeypatch):
+    monkeypatch.setattr(dispatching, "_memory", dispatching._Memory())
+    kinds("pause", "shop.*", "--for=1h", "--resume-rate=0.001", "--reason=It is down")
+    for task in tasks * 2:
+        task.delay()
+    for row in Operation.objects.all():
+        deferral.set_aside(row.pk, row.kind)
+    time_passes()
+    started = []
+    for _ in range(4):
+        dispatching.step()
+        for row in (
+            Operation.objects.filter(state="pending").exclude(sent_at=None).order_by("sent_at")
+        ):
+            if starts(row):
+                started.append(row.kind)
+            else:
+                deferral.set_aside(row.pk, row.kind)
+        execute("DELETE FROM operations_ratestart", {})  # the rate has room for one more
+    assert started == ["celery:shop.export", "celery:shop.mail"] * 2
 
 
 def limited():

@@ -11,6 +11,8 @@ if "ANNOTATE" in os.environ:
     current_app.conf.task_annotations = {"operation:beside.looking": {"time_limit": 0.001}}
 if "NO_PREFETCH_LIMIT" in os.environ:  # Celery ignores --prefetch-multiplier=0
     current_app.conf.worker_prefetch_multiplier = 0
+if "NO_PREFETCH" in os.environ:
+    current_app.conf.worker_disable_prefetch = True
 if "SPAWN" in os.environ:
     current_app.conf.worker_pool_start_method = "spawn"
 
