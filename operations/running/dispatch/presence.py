@@ -101,10 +101,10 @@ WITH unlocked AS (
     )
 )
 INSERT INTO operations_node (
-    id, name, role, deployment, queues, pool, capacity, abilities, dispatches,
+    id, name, role, deployment, serves_all, queues, pool, capacity, abilities, dispatches,
     started_at, seen_at, in_line_since, steady_since
 )
-SELECT %(id)s, %(name)s, %(role)s, %(deployment)s, %(queues)s, %(pool)s,
+SELECT %(id)s, %(name)s, %(role)s, %(deployment)s, %(serves_all)s, %(queues)s, %(pool)s,
     %(capacity)s, %(abilities)s, ahead = 0 AND %(abilities)s <> '[]',
     statement_timestamp(), statement_timestamp(), in_line_since, steady_since
 FROM times, place
@@ -264,6 +264,7 @@ class Presence:
             "name": self.name,
             "role": str(self.role),
             "deployment": deployments.name(),
+            "serves_all": deployments.serves_all(self.role),
             "queues": json.dumps(sorted(offer.queues)),
             "pool": offer.pool,
             "capacity": offer.capacity,

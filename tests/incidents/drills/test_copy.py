@@ -80,7 +80,10 @@ remind.using(run_after=timedelta(seconds=3)).enqueue(0)
 def test_another_name_and_cancelling_do_not_make_a_copy_harmless(copy):
     copy.type("manage.py sekali calls bulk-cancel '*' --operations --reason Copy")
     start_staging(copy)
-    wait_until(lambda: {"refund", "remind 2", "bill"} <= set(copy.effects()))
+    wait_until(lambda: {"remind 2", "bill"} <= set(copy.effects()))
+    assert "refund" not in copy.effects()  # the compensation belongs to production
+    copy.sekali_worker(SEKALI_DEPLOYMENT="")
+    wait_until(lambda: "refund" in copy.effects())
 
 
 @pytest.mark.verifies("deployments.md")
