@@ -21,7 +21,6 @@ VALUES = {
     "CACHE_ALIAS": "default",
     "CACHE_AUDIT_INTERVAL": 61,
     "CACHE_LOADS": 5,
-    "CACHE_LOADS_TOGETHER": 17,
     "CACHE_LOAD_WAIT": 3,
     "CACHE_REPAIR_DELAY": 4,
     "CACHE_REST": 3,

@@ -102,7 +102,7 @@ STEPS = [
 
 
 def test_each_death_is_reported_once_while_the_worker_runs(new_shop, sentry):
-    limits = {"SEKALI_DEFER_LIMIT": "1", "MAX_LOSSES": "1", "SEKALI_MAX_BUG_RETRIES": "0"}
+    limits = {"SEKALI_DEFER_LIMIT": "1", "MAX_LOSSES": "1"}
     # Send no traces, because later data would push out an event that a child has held back.
     shop, process = start(new_shop, sentry, DEATHS, NO_TRACES="1", **limits)
     expected = Counter()

@@ -171,7 +171,7 @@ class Dispatcher:
         with self._errors_logged():
             next_step = duties.before_round()
         with self._errors_logged():
-            full = self.round() >= conf.SEKALI_DISPATCH_BATCH or self._has_more_sleepers
+            full = self.round() >= outbox.BATCH or self._has_more_sleepers
             full = full or self._scheduler.has_more
             return 0 if full else min(conf.SEKALI_DISPATCH_INTERVAL, next_step)
         if self._presence and failed:
@@ -272,8 +272,8 @@ class Dispatcher:
         helper_threads.run("the lease server", backlog.record_held_kinds)
 
     def _end_delays(self) -> None:
-        rows = outbox.end_delays(conf.SEKALI_DISPATCH_BATCH)
-        self._has_more_sleepers = len(rows) >= conf.SEKALI_DISPATCH_BATCH
+        rows = outbox.end_delays(outbox.BATCH)
+        self._has_more_sleepers = len(rows) >= outbox.BATCH
         if self._waker:
             self._waker.expect(rows)
 

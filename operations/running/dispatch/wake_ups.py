@@ -27,7 +27,6 @@ from operations.store.database import Row
 from operations.store.waiting import outbox
 from operations.store.waiting.first_due import Due, Fronts, last_starts
 from operations.store.waiting.messages import Envelope
-from sekali.conf import conf
 
 #: The name under which ``helper_threads`` runs steps that need the operations' broker.
 OWN_BROKER = "Sekali's broker"
@@ -103,7 +102,7 @@ class Waker:
 
     def _wake_together(self, names: list[str], allowed: int | None, seen: _Round) -> int:
         """Send wake-ups for operations that share a dependency's allowance. Returns how many."""
-        left = most = conf.SEKALI_DISPATCH_BATCH if allowed is None else allowed
+        left = most = outbox.BATCH if allowed is None else allowed
         # Shuffle the operations for fairness, since the wake-ups that may be sent now may not
         # suffice for all of them.
         for name in with_progress(random.sample(names, len(names))):

@@ -27,6 +27,9 @@ from operations.store.waiting import trial_order
 from operations.store.waiting.messages import Envelope, messages
 from sekali.conf import conf
 
+#: The most calls that the dispatcher handles in one step.
+BATCH = 2000
+
 
 def _due_kinds(set_aside_as: str) -> tuple[str, str]:
     """Return SQL for the unsent, due calls whose ``SET_ASIDE_AS`` has this value.

@@ -7,6 +7,7 @@ from contextlib import contextmanager
 import pytest
 from pytest_django import DjangoDbBlocker
 
+from locks.cache.load_limits import SHARED_SLOTS
 from tests.lab.fixtures import use_database
 from tests.lab.scripted.models import Counter
 from tests.lab.services import DATABASE, Lab
@@ -21,7 +22,6 @@ READERS = 200
 LOADERS = 60
 #: Seconds. Much longer than it takes to start two hundred threads.
 LOAD = 0.5
-TOGETHER = 8
 TOKEN = "sekali:1:readers-strict@1:hot!fill"
 
 
@@ -38,7 +38,6 @@ def environment(lab: Lab) -> dict[str, str]:
     return {
         "DATABASE_URL": lab.postgres.url_of(DATABASE),
         "CACHE_LOADS": "100",  # so that only the limit of all processes matters
-        "CACHE_LOADS_TOGETHER": str(TOGETHER),
     }
 
 
@@ -94,7 +93,7 @@ def load_for_themselves(processes: ReaderProcesses) -> None:
     assert [reading.error for reading in readings if reading.error] == []
     assert [reading.value for reading in readings] == [1] * LOADERS
     assert len(loads) > 1
-    assert at_once(loads) <= TOGETHER
+    assert at_once(loads) <= SHARED_SLOTS
 
 
 def test_while_a_dead_process_has_the_token_few_readers_load_at_once(
@@ -179,6 +178,6 @@ def test_readers_do_not_wait_for_ever_for_a_slow_load(processes: ReaderProcesses
     readings, loads = processes.read("strict", "hot", 40, [8, 0.05])
     assert [reading.value for reading in readings] == [1] * 40
     assert len(loads) > 4
-    assert at_once(loads) <= TOGETHER + 1
+    assert at_once(loads) <= SHARED_SLOTS + 1
     first_end = min(load.ended for load in loads if load.ended - load.began >= 8)
     assert sum(load.began < first_end for load in loads) > 1, "no load began before it ended"

@@ -7,7 +7,7 @@ import pytest
 from django.db import transaction
 
 from locks import Lease
-from locks.cache import budget, load_renewal, waiting
+from locks.cache import budget, load_limits, load_renewal, waiting
 from locks.cache.server import CacheServer
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
@@ -44,8 +44,11 @@ def test_readers_take_no_turns_after_a_load_that_stores_nothing(
     assert isinstance(first.exception(PATIENCE), Failure) == raises
 
 
-def test_a_failed_load_overloads_no_reader_under_the_projects_own_limit(counter, settings):
-    settings.SEKALI_CACHE_LOADS_TOGETHER, settings.SEKALI_CACHE_LOAD_WAIT = 1, 0.01
+def test_a_failed_load_overloads_no_reader_under_the_projects_own_limit(
+    counter, settings, monkeypatch
+):
+    monkeypatch.setattr(load_limits, "SHARED_SLOTS", 1)
+    settings.SEKALI_CACHE_LOAD_WAIT = 0.01
     loads = []
 
     def load(name: str):
