@@ -34,7 +34,7 @@ from django.db.transaction import TransactionManagementError
 from psycopg.pq import TransactionStatus
 
 from operations.observability import logs
-from operations.running.attempts import cancelled_reads, safe_points
+from operations.running.attempts import safe_points
 from operations.store.database.prepared import was_cancelled
 
 log = logs.get_logger(__name__)
@@ -294,7 +294,6 @@ def watch_queries() -> None:
                     pass
 
     psycopg.Connection.wait = watched_wait  # type: ignore[method-assign,assignment]
-    cancelled_reads.protect(lambda: _current.timer.handler_is_running)
     sys.unraisablehook = partial(_on_unraisable, sys.unraisablehook)
 
 

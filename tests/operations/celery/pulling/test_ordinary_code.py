@@ -86,10 +86,6 @@ def test_so_does_one_that_an_iterator_has_made(kind):
     assert [row.result for row in ended(ordinary(kind, 8))] == [["", "a"]] * 8
 
 
-def test_functions_that_write_do_not_overflow_the_servers_cache_of_subtransactions():
-    assert 1 < ended(ordinary("writing_reads"))[0].result < 64
-
-
 def test_an_advisory_lock_lasts_until_the_commit():
     assert_done_at_once(ordinary("increment", 20))
     assert Counter.objects.filter(name="increment", value=20).delete()[0] == 1
@@ -144,7 +140,7 @@ def test_it_does_not_matter_under_which_name_a_handler_catches_the_limit():
 
 @pytest.mark.in_ci("processes")
 def test_a_transaction_that_the_soft_limit_has_aborted_commits_nothing_and_is_no_bug():
-    rows = ordinary("late_atomic", how="long write")
+    rows = ordinary("late_atomic", how="long write") | ordinary("late_without_savepoint")
     found = {(row.history.get().category, row.history.get().error_type) for row in ended(rows)}
     assert (found, labels(rows)) == ({("timeout", "SoftTimeLimitExceeded")}, [])
 

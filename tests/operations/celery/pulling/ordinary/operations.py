@@ -99,16 +99,6 @@ operation("ordinary.iterating", atomic=False, **PATIENT)(set_through_iterator)
 operation("ordinary.iterating_atomic", **PATIENT)(set_through_iterator)
 
 
-@operation("ordinary.writing_reads", **PATIENT)
-def writing_reads(claim) -> int:
-    """Return how many transaction ids its rows have."""
-    run("""CREATE FUNCTION pg_temp.note() RETURNS void LANGUAGE plpgsql
-        AS $$ BEGIN INSERT INTO notes DEFAULT VALUES; END $$; CREATE TEMP TABLE notes ()""")
-    for _ in range(100):
-        select("SELECT pg_temp.note()")
-    return select("SELECT count(DISTINCT xmin::text) FROM notes")
-
-
 @operation("ordinary.increment", **PATIENT)
 def increment():
     select("SELECT pg_advisory_lock(54)")
@@ -163,6 +153,12 @@ def be_busy(how):
 plain_task = shared_task(be_busy, name="ordinary.plain_task")
 
 
+def be_busy_in_savepoint(how):
+    """A cancelled query needs a nested block, as the manual says. A write isn't cancelled soon."""
+    with nullcontext() if "write" in how else transaction.atomic():
+        be_busy(how)
+
+
 def catch_the_limit(claim, how):
     try:
         if how == "finalizer":  # Python discards the exception that ends it
@@ -185,7 +181,16 @@ async def late_awaited(claim, how: str):
 @operation("ordinary.late_atomic", **HASTY)
 def late_atomic(claim, how: str):
     write(claim, "before")
-    catch_the_limit(claim, how)
+    try:
+        be_busy_in_savepoint(how)
+    except SoftTimeLimitExceeded:
+        write(claim, "caught")
+
+
+@operation("ordinary.late_without_savepoint", **HASTY)
+def late_without_savepoint(claim):
+    write(claim, "before")
+    catch_the_limit(claim, "long query")
 
 
 TOO_LATE = (TimeoutError, SoftTimeLimitExceeded)
@@ -195,7 +200,7 @@ TOO_LATE = (TimeoutError, SoftTimeLimitExceeded)
 def late_atomic_by_alias(claim, how: str):
     write(claim, "before")
     try:
-        be_busy(how)
+        be_busy_in_savepoint(how)
     except TOO_LATE:
         write(claim, "caught")
 
@@ -204,7 +209,7 @@ def late_atomic_by_alias(claim, how: str):
 async def late_atomic_awaited(claim, how: str):
     await sync_to_async(write)(claim, "before")
     try:
-        await sync_to_async(be_busy)(how)
+        await sync_to_async(be_busy_in_savepoint)(how)
     except SoftTimeLimitExceeded:
         await sync_to_async(write)(claim, "caught")
 
@@ -231,7 +236,7 @@ async def looking_awaited() -> str:
 @operation("ordinary.careless", **HASTY)
 def careless(claim):
     with suppress(Exception):
-        be_busy("long query")
+        be_busy_in_savepoint("long query")
     write(claim)
 
 

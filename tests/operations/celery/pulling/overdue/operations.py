@@ -52,7 +52,7 @@ def querying(claim, gate: str):
     if claim.attempt == 1:
         Path(f"{gate}.{claim.id}").write_text(str(os.getpid()))
         for _ in range(2):  # the soft limit ends the first
-            with suppress(SoftTimeLimitExceeded):
+            with suppress(SoftTimeLimitExceeded), transaction.atomic():
                 select("SELECT pg_sleep(600)")
 
 
