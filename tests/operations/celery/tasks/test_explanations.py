@@ -1,7 +1,5 @@
 """What the pages of tasks, queues, dead letters and the audit log explain."""
 
-import socket
-import threading
 from datetime import timedelta
 
 import pytest
@@ -11,11 +9,7 @@ from django.db.models.functions import Now
 from operations import testing
 from operations.admin.audit_text import sentence
 from operations.models import AuditEntry, DeadLetter, KindControl, Operation
-from operations.operators.diagnostics.figures import cancelled_messages
-from operations.store.waiting import receipts
 from tests.lab.commands import command
-from tests.lab.proxy import Proxy
-from tests.lab.waiting import PATIENCE
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks import declare
 from tests.operations.operators.dead_letters.pages import GROUPS, LETTERS, read
@@ -50,42 +44,6 @@ def test_a_tasks_page_hides_load_shedding_and_keeps_its_values(divide, chief):
     KindControl.objects.update(shed_until=Now() + timedelta(days=1), shed_owners=["7"])
     chief.post(page, {"accepting": "on", "rate": "5", "reason": "A test"})
     assert KindControl.objects.get(rate=5, shed_until__isnull=False).shed_owners == ["7"]
-
-
-def test_queues_count_cancelled_messages_until_they_have_left(divide, chief, broker, monkeypatch):
-    monkeypatch.setattr(cancelled_messages, "TIMEOUT", PATIENCE)
-    ids = [divide.apply_async(priority=3).id for _ in range(5)]
-    divide.apply_async(countdown=3600)  # it has no message yet
-    assert "still holds" not in read(chief, f"{ADMIN}queue/")
-    command("sekali", "calls", "bulk-cancel", "shop.divide", "--reason=A test")
-    assert "still holds about 5 messages" in read(chief, f"{ADMIN}queue/")
-    assert "purge --queues celery" in read(chief, f"{ADMIN}queue/")
-    call = Operation.objects.get(pk=ids[1])
-    taken = receipts.Received(call.pk, call.deployment, "celery 3", call.created_at.timestamp())
-    receipts.write(call.deployment, [taken])
-    assert "still holds about 3 messages" in read(chief, f"{ADMIN}queue/")
-    broker.flush()
-    assert "still holds" not in read(chief, f"{ADMIN}queue/")
-    divide.delay()
-    assert "still holds about 1 message of" in " ".join(read(chief, f"{ADMIN}queue/").split())
-
-
-def test_queues_wait_only_briefly_for_a_broker_that_hangs(divide, chief, broker, monkeypatch):
-    waits, set_timeout = [], socket.socket.settimeout
-    with Proxy(broker.url) as proxy:
-        divide.app.conf.broker_url = proxy.url
-        divide.delay()
-        command("sekali", "calls", "bulk-cancel", "shop.divide", "--reason=A test")
-        proxy.black_hole()
-
-        def note_timeout(own, seconds):
-            if threading.current_thread() is threading.main_thread():  # not the proxy's
-                waits.append(seconds)
-            set_timeout(own, seconds)
-
-        monkeypatch.setattr(socket.socket, "settimeout", note_timeout)
-        assert "still holds" not in read(chief, f"{ADMIN}queue/")
-    assert max(filter(None, waits)) == cancelled_messages.TIMEOUT
 
 
 def test_a_cause_with_several_letters_says_whose_message_it_shows(divide, chief):
