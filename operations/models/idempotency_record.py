@@ -27,9 +27,9 @@ class IdempotencyRecord(PinnedModel):
     #: If an idempotency key has a scope or has no owner, this column holds ``<owner>:<scope>``, and
     #: the column ``owner`` is NULL.
     scope = models.TextField(blank=True, db_default="")
-    #: Each element is ``<owner>:<scope>``. If this column is NULL, ``scope`` may lack the tenant.
+    #: Nothing reads the elements, so a new record gets an empty array.
     former_scopes = ArrayField(
-        models.TextField(), null=True, help_text="Where 0.17.0 would store this key."
+        models.TextField(), null=True, help_text="NULL: the scope may lack the tenant."
     )
     kind = models.CharField(max_length=100)
     key = models.CharField(max_length=255)

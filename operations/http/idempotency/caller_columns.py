@@ -1,7 +1,7 @@
 """The columns ``caller`` and ``credentials`` of a stored response.
 
-They tell clients apart in a row whose ``client`` is NULL. Every row gets them, because operators
-search by ``caller``, and a web process of 0.17.0 compares only these two.
+They tell clients apart in a row whose ``client`` is NULL. A new row gets only ``caller``, by which
+operators search.
 """
 
 import json
@@ -18,10 +18,10 @@ from operations.models import StoredResponse
 
 
 class CallerColumns(NamedTuple):
-    """The values that may stand for a request in each column. The first is the one to store."""
+    """The values that may stand for a request in each column. The first caller is stored."""
 
     callers: tuple[str, ...] = ("",)
-    credentials: tuple[str | None, ...] = (None,)
+    credentials: tuple[str, ...] = ()
 
     def match(self, row: StoredResponse) -> bool:
         return row.caller in (None, *self.callers) and row.credentials in (None, *self.credentials)
@@ -34,11 +34,7 @@ def columns_of(request: Any, user: Any, options: Options) -> CallerColumns:
     if options.key:
         return CallerColumns()
     callers = _callers(request, user, options) if clients.is_authenticated(user) and not pk else ()
-    if options.scope:
-        return CallerColumns(callers or ("",))
-    with_token, without_token = _credentials(request)
-    stored = () if pk else without_token if callers else with_token
-    return CallerColumns(callers or ("",), (next(iter(stored), None), *with_token, *without_token))
+    return CallerColumns(callers or ("",), () if options.scope else _credentials(request))
 
 
 def _callers(request: Any, user: Any, options: Options) -> tuple[str, ...]:
@@ -55,17 +51,16 @@ def _callers(request: Any, user: Any, options: Options) -> tuple[str, ...]:
     return tuple(f"credentials {hash}" for hash in _hashes(texts))
 
 
-def _credentials(request: Any) -> tuple[tuple[str, ...], tuple[str, ...]]:
+def _credentials(request: Any) -> tuple[str, ...]:
     """Return the hashes with and without ``Authorization`` and a string in ``request.auth``."""
     auth = getattr(request, "auth", None)
     for name in "application_id", "pk":
         with suppress(AttributeError, KeyError):
             if isinstance(value := getattr(auth, name), str | int | UUID):
-                hashes = _hashes([auth.__class__.__name__, name, str(value)])
-                return hashes, hashes
+                return _hashes([auth.__class__.__name__, name, str(value)])
     sent = request.META.get("HTTP_AUTHORIZATION"), request.META.get("HTTP_X_API_KEY"), auth
     header, key, token = (each if isinstance(each, str) else "" for each in sent)
-    return _hashes([header, key, token]), _hashes(["", key, ""])
+    return _hashes([header, key, token]) + _hashes(["", key, ""])
 
 
 def _hashes(texts: list[str]) -> tuple[str, ...]:

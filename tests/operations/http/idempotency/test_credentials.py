@@ -212,7 +212,7 @@ def test_a_row_without_a_client_is_compared_by_its_other_columns(site, settings)
     site.serve()
     send(site, user=stand_in(), **api_key("north"))
     assert StoredResponse.objects.get().caller == "credentials 5d7cc0842b8d311d"  # as in 0.16.0
-    StoredResponse.objects.update(client=None)
+    StoredResponse.objects.update(client=None, credentials="d75ef63381cd67df")
     assert statuses(api_key("north"), api_key("south")) == [201, 409]
     StoredResponse.objects.update(credentials=None)
     assert statuses(api_key("south"), bearer("south")) == [201, 409]

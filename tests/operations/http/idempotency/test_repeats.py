@@ -171,31 +171,6 @@ def test_a_scope_narrows_the_tenant(site, settings, monkeypatch):
     assert {*StoredResponse.objects.values_list("scope", flat=True)} == {"a/1", "b/1", "/1", "1"}
 
 
-@pytest.mark.parametrize("is_first_by_tenant", [True, False])
-def test_a_running_request_holds_its_key_against_the_id_without_the_tenant(
-    site, settings, monkeypatch, is_first_by_tenant
-):
-    """Without the middleware, a request has the id and the lock that it has in 0.17.0."""
-
-    def use_tenants(is_on):
-        settings.SEKALI_MIDDLEWARE = [f"{__name__}.Tenant"] * is_on
-
-    def handler(request):
-        if "First" in request.headers:
-            use_tenants(not is_first_by_tenant)
-            others.append(elsewhere(site.send).status_code)
-            use_tenants(True)
-            monkeypatch.setattr(Tenant, "name", "b")
-            others.append(elsewhere(site.send).status_code)
-        return create(request)
-
-    others = []
-    site.serve(handler, scope=lambda _: "partner")
-    use_tenants(is_first_by_tenant)
-    assert site.send(HTTP_FIRST="yes").status_code == 201
-    assert others == [409, 201 if is_first_by_tenant else 409]
-
-
 def test_a_key_from_a_function_names_an_event_at_one_path(site):
     site.serve(key=lambda request: request.data["id"])
     send = partial(site.send, user=None, key=None)
