@@ -7,7 +7,6 @@ from django.http import HttpRequest
 from django.http.response import HttpResponseBase
 from django.views import defaults
 
-from operations import DatabaseUnavailable
 from operations.http.addresses import is_admin
 from operations.http.error_handlers import BUG, FORBIDDEN, MALFORMED, NOT_FOUND, of_outage
 from operations.http.problem import describe, response
@@ -34,7 +33,7 @@ def handler404(request: HttpRequest, exception: Exception | None = None) -> Http
 def handler500(request: HttpRequest) -> HttpResponseBase:
     """Respond to an uncaught exception with 500, or with 503 if the database is unavailable."""
     error = sys.exc_info()[1]
-    if isinstance(error, DatabaseUnavailable | InterfaceError | OperationalError):
+    if isinstance(error, InterfaceError | OperationalError):
         return response(*of_outage(error))
     if is_admin(request):
         return defaults.server_error(request)

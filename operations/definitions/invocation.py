@@ -17,7 +17,6 @@ from operations.errors import BadPayload, BadResult, NotReady
 from operations.formats.stored_call import unpacked
 from operations.observability import logs
 from sekali.conf import conf
-from sekali.database import DatabaseUnavailable
 
 __all__ = ["encode_result", "invalidated_keys", "load", "personal_values"]
 
@@ -48,7 +47,7 @@ def added_resource(kind: Kind, row: Any) -> str:
         data = kind.task.for_templates(row.payload) if kind.task else load(kind, row)
         values = payload.template_values(kind, payload.Input(row.payload, "", "", data))
         return kind.resource_of(id=row.id, owner=row.owner_id, payload=values)
-    except Error, DatabaseUnavailable, NotReady:
+    except Error, NotReady:
         raise
     except Exception:  # noqa: BLE001  (a serializer may raise anything)
         return ""

@@ -55,7 +55,7 @@ def _problem_of(error: Exception) -> tuple[Problem, dict[str, str]]:
             return describe(*FORBIDDEN), {}
         case SuspiciousOperation():
             return describe(*MALFORMED), {}
-        case OperationalError() | InterfaceError() | DatabaseUnavailable():
+        case OperationalError() | InterfaceError():
             return of_outage(error)
         case InternalError() if is_read_only(error):
             return of_outage(error)

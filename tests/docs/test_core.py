@@ -13,7 +13,6 @@ IMPORTS = {
     "locks.LeaseLost",
     "locks.cache.cached",
     "locks.leased",
-    "operations.DatabaseUnavailable",
     "operations.Refused",
     "operations.api.idempotent",
     "operations.celery.make_durable",

@@ -7,7 +7,6 @@ from itertools import count
 
 from django.db import Error, connection
 
-from operations import DatabaseUnavailable
 from operations.calling.enqueueing import Enqueuer
 from operations.definitions import registry
 from operations.store.database import execute, fetch_all
@@ -55,7 +54,7 @@ class BulkCaller(threading.Thread):
                     run_after=self._random.choice([None, timedelta(seconds=3)]),
                 ).enqueue_many([{}] * BATCH)
                 self.batches[scope] = True
-            except Error, DatabaseUnavailable:
+            except Error:
                 pass  # the checker allows all of this batch, or none
             finally:
                 connection.close()

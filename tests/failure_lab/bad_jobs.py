@@ -6,7 +6,6 @@ from dataclasses import dataclass
 
 from django.db import Error, connection
 
-from operations import DatabaseUnavailable
 from operations.calling.enqueueing import Enqueuer
 from operations.definitions import registry
 from tests.lab.waiting import wait_until
@@ -58,7 +57,7 @@ def _enqueue(kind: str, payloads: list[dict[str, object]]) -> None:
     def is_enqueued() -> bool:
         try:
             enqueuer.enqueue_many(payloads)
-        except Error, DatabaseUnavailable:  # another fault is under way
+        except Error:  # another fault is under way
             connection.close()
             return False
         return True

@@ -23,11 +23,10 @@ from operations.celery.calls import refusals
 from operations.formats.stored_call import Payload, StoredCall
 from operations.observability.redaction import redact
 from operations.observability.stored_text import MESSAGE_LIMIT, storable, text_of
-from operations.store.database import DatabaseUnavailable
 from sekali import lazy
 from sekali.error_causes import causes_of
 
-_OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError, DatabaseUnavailable
+_OUTAGES = OSError, OperationalError, db.OperationalError, db.InterfaceError
 _OF_SOCKETS = ConnectionError, TimeoutError, socket.gaierror, ssl.SSLError
 _OUTAGES_OF_REDIS = "ConnectionError", "TimeoutError"
 #: Matches the command that redis-py quotes in a pipeline's error. The quote is removed because it

@@ -31,7 +31,6 @@ from django.db import Error, connection
 from operations.observability import logs, traces
 from operations.store.accepting import deployments
 from operations.store.database import (
-    DatabaseUnavailable,
     Row,
     deadline,
     execute,
@@ -243,7 +242,7 @@ class Presence:
 
     def sign_off(self) -> None:
         """Mark this node as stopped, so that the next one takes over without waiting."""
-        with suppress(Error, DatabaseUnavailable), deadline.within(1):
+        with suppress(Error), deadline.within(1):
             execute(_SIGN_OFF, {"id": self.id})
 
     def record_tasks(self) -> None:

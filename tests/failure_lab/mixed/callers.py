@@ -11,7 +11,7 @@ from itertools import count
 
 from django.db import Error, connection, transaction
 
-from operations import DatabaseUnavailable, UnknownKind
+from operations import UnknownKind
 from operations.calling import schedules
 from operations.formats.choices import OPEN
 from operations.models import Operation, StoredSchedule
@@ -48,7 +48,7 @@ class MixedCaller(threading.Thread):
                 for action in (self._top_up, self._debounce, self._edit_a_schedule):
                     try:
                         action()
-                    except Error, DatabaseUnavailable:
+                    except Error:
                         connection.close()
         except Exception as error:  # noqa: BLE001  (the run fails with it)
             self.error = error

@@ -1,11 +1,13 @@
 """Repeating statements after errors of the database."""
 
+from unittest import mock
+
 import pytest
 from django.db import OperationalError, connection, transaction
 
 from operations.models import Attempt
 from operations.running.attempts import DeliveryOutcome, execute
-from operations.store.database import CONTENTION_TRIES, DatabaseUnavailable, persistently
+from operations.store.database import CONTENTION_TRIES, DatabaseUnavailable, RowLocked, persistently
 from operations.store.waiting.outbox import enqueue_due
 from tests.lab.accepting import accept
 
@@ -120,3 +122,12 @@ def test_in_a_handler_it_counts_as_a_failed_dependency(kind: str, code: str) -> 
     assert execute(id, kind, process="test/1.1") is DeliveryOutcome.RETRY
     attempt = Attempt.objects.get(operation_id=id)
     assert (attempt.category, attempt.dependency) == ("dependency", "database")
+
+
+def test_the_error_of_an_inner_call_is_not_tried_again(database):
+    connection.ensure_connection()
+    session, error = connection.connection, RowLocked()
+    statement = mock.Mock(side_effect=error)
+    with pytest.raises(RowLocked) as raised:
+        persistently(statement)
+    assert (raised.value, statement.call_count, session.closed) == (error, 1, False)

@@ -26,7 +26,7 @@ from operations.celery.pulling.threads.pooled_session import PooledSession
 from operations.errors import ClaimLost
 from operations.observability import logs, traces
 from operations.running.attempts import Claim, soft_time_limit
-from operations.store.database import DatabaseUnavailable, deadline
+from operations.store.database import deadline
 from operations.store.database.dedicated import dedicated
 from operations.store.ending import rescue
 from sekali.conf import conf
@@ -181,7 +181,7 @@ def _store(claimed_by: str, ending: Ending) -> None:
         try:
             with dedicated(), traces.unrecorded(), deadline.unless_busy():
                 return end_claims(claimed_by, ending)
-        except (Error, DatabaseUnavailable) as error:
+        except Error as error:
             log.warning("claims_not_rescued", extra={"child": claimed_by, "reason": str(error)})
             time.sleep(1)
     return None

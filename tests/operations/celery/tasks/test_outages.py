@@ -12,7 +12,7 @@ import pytest
 from celery import Celery, chord
 from celery.app.trace import build_tracer
 from celery.contrib.django.task import DjangoTask
-from django.db import ProgrammingError, connection, transaction
+from django.db import OperationalError, ProgrammingError, connection, transaction
 from django.utils import timezone
 from kombu.common import Broadcast
 
@@ -20,12 +20,15 @@ from operations import DatabaseUnavailable, testing
 from operations.calling.submission import Submission
 from operations.celery.caller import database as caller_database
 from operations.celery.caller import inserting, left_out
+from operations.celery.calls import running
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import consuming, unconfirmed, writes
 from operations.celery.main.requests import StoredRequest
 from operations.celery.main.verdicts import Verdict
+from operations.dependencies import bulkhead
 from operations.formats.task_ids import new_operation_id
 from operations.models import DeadLetter, Operation
+from sekali.conf import conf
 from tests.lab.accepting import owner
 from tests.lab.tenants import TENANT, tenant
 from tests.operations.celery.tasks.callers import app, echo, sent, sql, stored
@@ -85,6 +88,32 @@ def test_a_call_that_is_not_stored_is_refused(app, echo):
     with outage(), pytest.raises(DatabaseUnavailable):
         echo.delay(1)
     assert (stored(), sent(app)) == ([], [])
+
+
+@pytest.fixture(params=["main process", "child", "sekali_worker"])
+def on_a_worker(request, app, monkeypatch):
+    match request.param:
+        case "main process":
+            monkeypatch.setattr(running, "workers", {app})
+        case "child":
+            monkeypatch.setattr(bulkhead, "is_in_worker", lambda: True)
+        case "sekali_worker":
+            monkeypatch.setattr(conf, "SEKALI_ROLE", "worker")
+
+
+def test_on_a_worker_the_call_goes_out_and_is_stored_later(app, on_a_worker):
+    book = declare(app, "book", sekali=ATOMIC)
+    with outage():
+        book.delay(1)
+    assert stored() == []
+    assert receive(book) == [Verdict.RUN]
+    assert stored() == [1]
+
+
+def test_on_a_worker_a_call_in_a_transaction_is_refused(app, echo, on_a_worker):
+    with outage(), transaction.atomic(), pytest.raises(OperationalError) as raised:
+        echo.delay(1)
+    assert (raised.type, stored(), sent(app)) == (DatabaseUnavailable, [], [])
 
 
 @pytest.mark.new_database
