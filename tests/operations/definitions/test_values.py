@@ -482,6 +482,15 @@ def test_huge_arguments_are_refused(settings, make):
             submit(job.kind.name, key="k", data={"value": make()})
 
 
+@pytest.mark.parametrize("letter", ["a", "я", "漢", "🙂"])
+def test_arguments_are_measured_in_utf_8(db, settings, letter):
+    settings.SEKALI_PAYLOAD_LIMIT = len('{"value":""}') + 1200
+    job, largest = taking(str), letter * (1200 // len(letter.encode()))
+    job.enqueue(value=largest)
+    with pytest.raises(ValueError, match="SEKALI_PAYLOAD_LIMIT"):
+        job.enqueue(value=largest + "a")
+
+
 @pytest.mark.parametrize(
     "make", [*(HUGE | ENDLESS).values(), itertools.count], ids=[*HUGE, *ENDLESS, "generator"]
 )

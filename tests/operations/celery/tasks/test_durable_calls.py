@@ -192,6 +192,13 @@ def test_the_state_outlasts_an_erased_payload(add):
     assert result.state == "SUCCESS"
 
 
+def test_a_result_exists_once_the_call_has_ended(add):
+    result = add.delay(1)
+    assert not result.exists()
+    testing.drain()
+    assert (result.exists(), add.AsyncResult("unknown").exists()) == (True, False)
+
+
 def test_revoke(add):
     result = add.apply_async([1], countdown=60)
     result.revoke()
