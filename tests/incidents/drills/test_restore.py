@@ -112,8 +112,8 @@ def test_nothing_runs_twice_after_the_steps_of_the_page(restored):
     start_workers(restored)
     restored.do("capture.delay('new')")
     wait_for_calls(0, state="running")
-    # Celery calls this ``link_error`` as a function, so no pause holds it.
-    assert wait_until(restored.effects) == ["mail failure"]
+    wait_until(lambda: len(listed()["mail"]) == 2)  # the pause holds the chord's errback too
+    assert not restored.effects()
 
     restored.type(RESUME)
     wait_for_calls(1, finished_at=None)

@@ -94,6 +94,22 @@ def test_a_failed_part_fails_the_chord_once(tasks, broker, is_wiped):
     assert (tasks.app.AsyncResult(result.id).result, len(tasks.errors)) == (["a", "b"], 1)
 
 
+@pytest.mark.filterwarnings("ignore:task_allow_error_cb_on_chord_header")
+@pytest.mark.parametrize("way", ["replaced", "first task", "whole body"])
+def test_a_body_that_is_a_chain_keeps_its_errback(tasks, way):
+    tasks.broken, errback = {"a"}, tasks.errback.s()
+    first, second = tasks.parts("xy")
+    match way:
+        case "replaced":
+            chain(tasks.spread.si("a", "b"), second).on_error(errback).delay()
+        case "first task":
+            chord(tasks.parts("ab"), first.on_error(errback) | second).delay()
+        case "whole body":
+            chord(tasks.parts("ab"), (first | second).on_error(errback)).delay()
+    tasks.work()
+    assert ([type(error) for error in tasks.errors], tasks.runs["y"]) == ([ChordError], 0)
+
+
 def test_a_part_that_is_repaired_before_the_others_end_fails_nothing(tasks):
     tasks.broken = {"a"}
     header = [tasks.part.si("a"), tasks.part.si("b").set(countdown=100)]
