@@ -1,10 +1,13 @@
 """A worker that was taken for lost stores its call's outcome after all, where that is safe."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from datetime import timedelta
 from uuid import uuid4
 
 import pytest
 from celery import chord
+from django.db import connection
 
 from locks import Lease
 from operations import Handle, NotReady, Refused
@@ -129,6 +132,30 @@ def test_the_letter_stays_after_a_lost_lease(jobs, locks, lost):
                 locks.flush()
 
     assert (jobs.attempt(jobs.call(pay)).state, letters()) == ("dead", [OPEN])
+
+
+@feature(DEAD)
+@pytest.mark.parametrize("is_passed", [False, True])
+def test_a_fifo_call_is_done_unless_another_has_had_its_resource(jobs, locks, is_passed):
+    @jobs.declare(**PLAIN, resource="account")
+    def close(): ...
+
+    @jobs.declare(**PLAIN, resource="account", order="fifo")
+    def book(number):
+        if number == 1:
+            lose_claim()
+            if is_passed:
+                with ThreadPoolExecutor() as pool:
+                    assert pool.submit(run_elsewhere, close).result().state == "done"
+
+    def run_elsewhere(job):
+        with closing(connection):
+            return jobs.attempt(jobs.call(job))
+
+    first, second = jobs.call(book, 1), jobs.call(book, 2)
+    states = [jobs.attempt(first).state, jobs.attempt(second).state]
+    expected = (["dead", "pending"], [OPEN]) if is_passed else (["done", "done"], [WITHDRAWN])
+    assert (states, letters()) == expected
 
 
 @feature(DEAD)

@@ -1,5 +1,7 @@
 """What is stored for each way in which a task can wait, retry, fail or be lost."""
 
+import signal
+import sys
 from datetime import timedelta
 from functools import partial
 
@@ -255,6 +257,92 @@ def test_a_reported_failure_is_a_dead_letter(task, meta):
     assert letter.message.endswith("no video")
     assert (result.state, letter.operation.payload["args"]) == ("FAILURE", ["a.mp4"])
     assert "no video" in str(result.result)
+
+
+REPORTS = {
+    "update_state": lambda task, state, meta: task.update_state(state=state, meta=meta),
+    "store_result": lambda task, state, meta: task.backend.store_result(
+        task.request.id, meta, state, traceback=None
+    ),
+}
+
+
+@pytest.mark.parametrize("has_backend", [False, True])
+@pytest.mark.parametrize("how", REPORTS)
+@pytest.mark.parametrize(
+    ("state", "ending"), [("REVOKED", "failed"), ("FAILURE", "dead"), ("SKIPPED", "done")]
+)
+def test_an_ignored_task_ends_as_it_has_reported(
+    app_with_db, task, broker, has_backend, how, state, ending
+):
+    app_with_db.conf.result_backend = broker.url if has_backend else None
+
+    @task(bind=True, sekali={"atomic": True})
+    def convert(self):
+        Group.objects.create(name="converted")
+        REPORTS[how](self, state, "later" if ending == "done" else ValueError("no video"))
+        raise Ignore
+
+    convert.delay()
+    testing.drain(crash=True, raise_errors=False)
+    call = Operation.objects.get()
+    assert (call.state, Group.objects.count()) == (ending, 1)
+    assert ending != "failed" or "no video" in call.error["detail"]
+
+
+@pytest.mark.parametrize(
+    ("error", "throws", "letter"),
+    [
+        (ValueError("expired"), (), "ValueError"),
+        (ValueError("expired"), (ValueError,), "KeyError"),
+        (Refused("expired"), (), "KeyError"),
+    ],
+)
+def test_a_broken_on_failure_hides_only_an_expected_error(task, error, throws, letter):
+    @task(throws=throws, on_failure=lambda *_: {}["order"])
+    def charge():
+        raise error
+
+    charge.delay()
+    with pytest.warns(RuntimeWarning, match="outside body"):
+        testing.drain(raise_errors=False)
+    assert DeadLetter.objects.get().error_type == letter
+
+
+@pytest.mark.parametrize("code", ["No site is configured", 0])
+def test_a_tasks_own_exit_is_its_failure(child, code):
+    errors = []
+
+    @child.declare(atomic=True)
+    def sync():
+        Group.objects.create(name="half")
+        sys.exit(code)
+
+    @child.app.task(name="errback", shared=False, lazy=False)
+    def errback(_request, error, _traceback):
+        errors.append(error)
+
+    result = sync.apply_async(link_error=errback.s())
+    child.work()
+    assert (attempts(), len(errors)) == ([("dead", "RuntimeError")], 1)
+    assert f"sys.exit({code!r})" in DeadLetter.objects.get().message
+    assert isinstance(result.result, RuntimeError)
+    assert not Group.objects.filter(name="half").exists()
+
+
+@pytest.mark.parametrize("cause", ["signal", "shutdown", "after the return"])
+def test_any_other_exit_ends_the_process(child, monkeypatch, cause):
+    @child.declare(for_task={"on_success": lambda *_: sys.exit(0)})
+    def sync():
+        if cause == "shutdown":
+            monkeypatch.setattr("celery.worker.state.should_stop", 0)
+        if cause != "after the return":
+            sys.exit(signal.SIGTERM - 256 if cause == "signal" else 0)
+
+    call = child.call(sync)
+    with pytest.raises(SystemExit):
+        child.attempt(call)
+    assert attempts() == []
 
 
 @pytest.mark.quick

@@ -153,6 +153,7 @@ def test_unfit_arguments_wait_for_newer_code(app, child, function, options):
     for _ in range(2):
         assert is_waiting(call := attempt(child))
         assert "The arguments don't fit the task on this worker" in call.deferred_why
+        assert call.epoch is None  # the call can still expire
     remove(task)
     declaration.declare(declare(app, "notify"))
     assert attempt(child).state == "done"

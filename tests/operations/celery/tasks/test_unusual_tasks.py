@@ -77,9 +77,9 @@ def test_the_replay_of_a_refused_part_finishes_its_chord(tasks, options):
 
 @pytest.mark.parametrize(
     ("how", "states"),
-    [("store", ["done"] * 2), ("throw", ["failed"] * 2), ("control", ["dead", "pending"])],
+    [("throw", ["failed"] * 2), ("store", ["dead", "pending"]), ("update", ["dead", "pending"])],
 )
-def test_a_reported_failure_blocks_no_line(task, durable_app, broker, how, states):
+def test_only_a_failure_in_throws_blocks_no_line(task, durable_app, broker, how, states):
     durable_app.conf.result_backend = None if how == "throw" else broker.url
 
     @task(bind=True, throws=(ValueError,), sekali=IN_LINE)

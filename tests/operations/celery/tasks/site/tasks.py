@@ -147,6 +147,11 @@ def make_app(url, notes, *, has_backend=True):  # noqa: C901, PLR0915
             die()
         return [self.request.retries, self.request.delivery_info["redelivered"]]
 
+    @task(bind=True, acks_late=True, reject_on_worker_lost=True, sekali={"personal": ["site"]})
+    def exits(self, site):
+        notes.add(self.request.id, "ran")
+        raise SystemExit(f"{site} is not configured")
+
     @task(bind=True, retry_on_worker_lost=True, default_retry_delay=0)
     def retried_when_lost(self):
         if notes.add(self.request.id, "ran") == 1:
