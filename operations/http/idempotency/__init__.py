@@ -19,8 +19,8 @@
   ``caller_columns`` tells clients apart in a row that has no client.
 - ``content`` says whether two requests are the same, and ``canonical_json`` normalizes JSON for
   that comparison.
-- ``transaction`` commits or rolls back the view's work. ``responses`` has the SQL for stored
-  responses, and ``shown_path`` hides secrets in the stored path.
+- ``transaction`` commits or rolls back the view's work, which ``empty_writes`` watches.
+- ``responses`` has the SQL for stored responses, and ``shown_path`` hides secrets in their paths.
 - ``schema`` and ``checks`` serve drf-spectacular and ``manage.py check``.
 - ``resending`` sends the requests of a project's tests twice, and ``review`` adds warnings.
 """

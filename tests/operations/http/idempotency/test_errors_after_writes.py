@@ -102,12 +102,60 @@ def hold_a_lease():
         saved()
 
 
-@pytest.mark.parametrize("work", [saved, roll_back_a_write, lock_a_row, hold_a_lease])
+def update_no_row():
+    Group.objects.filter(name="missing").update(name="found")
+
+
+def update_no_row_under_a_lease():
+    with Lease("stock", ttl=600):
+        update_no_row()
+
+
+def executing(sql):
+    def execute():
+        with connection.cursor() as cursor:
+            cursor.execute(sql)
+
+    return execute
+
+
+@pytest.mark.parametrize(
+    "work",
+    [
+        *(saved, roll_back_a_write, lock_a_row, hold_a_lease),
+        *(update_no_row, update_no_row_under_a_lease),
+        executing("\n delete from AUTH_GROUP where false;"),
+    ],
+)
 def test_an_error_without_writes_leaves_the_key_free(site, either_mode, locks, work):
     site.serve(refusing_after(work))
     assert site.send().status_code == 400
     site.serve()
-    assert site.send("[]").status_code == 201
+    assert (site.send("[]").status_code, connection.execute_wrappers) == (201, [])
+
+
+@pytest.mark.parametrize("base", [Open, OwnDispatch, OwnTransaction])
+def test_rows_of_an_earlier_request_are_not_taken_for_an_empty_updates(site, base):
+    site.serve(base=base)
+    site.send(key="earlier")
+    site.serve(refusing_after(update_no_row), base=base)
+    assert [is_replay(site.send()) for _ in range(2)] == [False, False]
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        save,
+        write_in_function,
+        executing("DELETE FROM auth_group WHERE false; INSERT INTO auth_group VALUES (0, 'row')"),
+        executing("CALL pg_temp.save()"),
+    ],
+)
+def test_an_update_of_no_row_hides_no_other_write_to_its_table(site, write):
+    executing("""CREATE OR REPLACE PROCEDURE pg_temp.save() LANGUAGE sql
+        AS $$ INSERT INTO auth_group (name) VALUES ('row') $$""")()
+    site.serve(refusing_after(lambda: (write(), update_no_row())))
+    assert (site.statuses(), saved(), StoredResponse.objects.count()) == ([400, 400], 1, 1)
 
 
 @pytest.mark.parametrize("base", [Open, OwnDispatch])
@@ -122,7 +170,7 @@ def test_an_error_that_asks_for_a_resend_leaves_the_key_free(site, status, heade
     assert (site.statuses(), saved()) == ([status, status], 2)
 
 
-@pytest.mark.parametrize(("work", "is_used"), [(saved, False), (save, True)])
+@pytest.mark.parametrize(("work", "is_used"), [(saved, False), (update_no_row, False), (save, True)])
 def test_the_rows_of_a_test_case_are_not_taken_for_the_views(site, work, is_used):
     site.serve(refusing_after(work))
     blocks = TestCase._enter_atomics()
