@@ -15,6 +15,8 @@ from operations.admin import search
 from operations.models import Operation, StoredResponse
 from operations.observability import logs, process_counts
 from operations.operators.erasure import personal_data
+from operations.operators.controls import unknown_outcomes
+from operations.store.controls.audit import Author
 from operations.store.housekeeping import prune
 from tests.operations.http.idempotency.site import is_replay
 
@@ -74,6 +76,23 @@ def test_a_key_is_known_until_it_is_pruned(site, settings, locks):
     assert is_replay(site.send(key="old"))
     assert prune.prune()["keys"] == 1
     assert [is_replay(site.send(key=key)) for key in ("old", "young")] == [False, True]
+
+
+@pytest.mark.parametrize("status", [500, None], ids=["failed", "killed"])
+def test_an_unknown_outcome_is_kept_until_a_retention_after_its_check(site, locks, status):
+    def prune_after(days):
+        times = {name: F(name) - timedelta(days=days) for name in ("created_at", "expires_at")}
+        StoredResponse.objects.update(**times)
+        return prune.prune()["keys"]
+
+    site.serve(atomic=False)
+    site.send(key="known")
+    site.send(key="unknown")
+    StoredResponse.objects.filter(key="unknown").update(status=status, body=None, encrypted=None)
+    assert (prune_after(30), site.send(key="unknown").status_code) == (1, 409)
+    id = unknown_outcomes.unchecked().get().public_id
+    unknown_outcomes.settle(id, unknown_outcomes.CHECK, Author("ada"), "The bank has it")
+    assert (prune_after(2), site.send(key="unknown").status_code, prune_after(2)) == (0, 409, 1)
 
 
 @pytest.mark.quick
