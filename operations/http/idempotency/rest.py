@@ -77,7 +77,8 @@ class RestRequest(KeyedRequest):
 def _complete(response: Any, problem: ApiProblem, request: Any) -> None:
     """Add the problem's headers, fields and media type, which DRF's exception handler leaves out.
 
-    A body in the project's own error format stays unchanged.
+    A body in the project's own error format stays unchanged. A header then names the problem, so
+    that a client can tell whether to keep its key.
     """
     for name, value in problem.headers.items():
         response.headers.setdefault(name, value)
@@ -86,3 +87,5 @@ def _complete(response: Any, problem: ApiProblem, request: Any) -> None:
         response.data = problem.problem | data
         if request.accepted_renderer.media_type == "application/json":
             response.content_type = MEDIA_TYPE
+    else:
+        response["Sekali-Problem"] = problem.default_code

@@ -179,3 +179,14 @@ def test_the_rows_of_a_test_case_are_not_taken_for_the_views(site, work, is_used
         assert [is_replay(site.send()) for _ in range(2)] == [False, is_used]
     finally:
         TestCase._rollback_atomics(blocks)
+
+
+def test_a_header_names_the_problem_under_the_projects_own_error_format(site):
+    def own_format(error, _context):
+        return Response({"success": False}, error.status_code)
+
+    attributes = {"get_exception_handler": lambda _: own_format}
+    site.serve(refusing_after(save, 502), atomic=False, attributes=attributes)
+    first, repeat = site.send(), site.send()
+    assert (repeat.json(), repeat["Sekali-Problem"]) == ({"success": False}, "outcome_unknown")
+    assert "Sekali-Problem" not in first
