@@ -21,6 +21,10 @@ _TEXTS = {
             "only shows its result. If it has failed, the reload sends it again."
         ),
     ),
+    "idempotency_key_reused": (
+        "Your form has already been sent",
+        "Only your first click counts. Check whether it has gone through before you try again.",
+    ),
     "response_not_stored": (
         "The result of your form cannot be shown",
         "Check whether it has gone through. If not, load the form anew: it may have had errors.",

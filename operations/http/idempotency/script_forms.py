@@ -11,7 +11,7 @@ from operations.http.idempotency.form_pages import is_html
 from operations.http.idempotency.forms import FormRequest, log
 from operations.http.idempotency.plain import PlainRequest
 from operations.http.idempotency.responses import Incoming, TakenKey
-from operations.http.idempotency.second_click import Click, is_only_edit
+from operations.http.idempotency.second_click import Click
 from operations.models import StoredResponse
 
 _LATE = (
@@ -29,18 +29,9 @@ class ScriptsFormRequest(FormRequest):
     _response_to = PlainRequest._response_to
 
     def _take_edit(self, incoming: Incoming, click: Click) -> TakenKey | StoredResponse:
-        """Accept an edited form, but raise 422 if the first request is running or returned JSON.
-
-        Nobody has seen the running request's response. So the other content is probably a double
-        click, for which the page has fetched a fresh value such as a card token.
-        """
-        if click.has_overlapped or not self._may_be_edited(incoming):
+        if not self._may_be_edited(incoming):
             raise idempotency_key.reused()
-        found = super()._take_edit(incoming, click)
-        if isinstance(found, TakenKey) and not is_only_edit(incoming.identity, found.identity):
-            found.free()
-            raise idempotency_key.reused()
-        return found
+        return super()._take_edit(incoming, click)
 
     def _may_be_edited(self, incoming: Incoming) -> bool:
         """Whether other content under this key may count as an edit of the form.

@@ -302,3 +302,36 @@ def test_the_tag_renders_a_new_key_each_time_and_gives_a_guest_her_cookie(guests
     use_templates(settings, form="{% load sekali %}{% idempotency_key %}")
     pages = [hidden_fields(guest.client.get("/form")) for _ in range(2)]
     assert ([len(click_twice(guest, page)) for page in pages], saved()) == ([1, 1], 2)
+
+
+@pytest.mark.parametrize("atomic", [True, False])
+def test_a_fresh_card_token_is_refused_only_while_the_first_click_runs(browser, atomic):
+    with first_click_running(browser, sent={"once": "a"}, field="once", atomic=atomic) as click:
+        refused = click(card="fresh").result()
+        assert click(once="another form").result().status_code == 302
+    assert (refused.status_code, "already been sent" in refused.text, saved()) == (422, True, 2)
+    assert (browser.submit(once="a", card="corrected").status_code, saved()) == (302, 3)
+
+
+def test_an_apps_fresh_card_token_is_refused_too(browser):
+    with first_click_running(browser, sent={"headers": APP, "once": "a"}, field="once") as click:
+        second = click(card="fresh")
+        wait_until(waiting_clicks)
+    assert (second.result().status_code, saved()) == (422, 1)
+
+
+def test_a_fresh_card_token_is_refused_during_the_first_clicks_callbacks(browser):
+    statuses = []
+
+    def click_again():
+        statuses.append(elsewhere(lambda: send(other, NAVIGATION, card="fresh")).status_code)
+
+    def view(request):
+        if "card" not in request.POST:
+            transaction.on_commit(click_again)
+        save()
+        return redirect("/thanks")
+
+    browser.serve(keyed(view))
+    other = browser.dropping_responses()
+    assert (send(browser, NAVIGATION).status_code, statuses, saved()) == (302, [422], 1)
