@@ -312,3 +312,33 @@ def test_a_second_view_of_the_request_does_not_bring_the_cart_back(visitor):
     )
     visitor.dropping_responses().submit()
     assert (is_replay(visitor.submit()), [*visitor.session()]) == (True, ["order"])
+
+
+def basket_cookies(get_response):
+    def middleware(request):
+        response = get_response(request)
+        if basket := getattr(request, "basket", None):
+            response.set_cookie("basket", basket.pk, httponly=True)
+        return response
+
+    return middleware
+
+
+@pytest.mark.parametrize("is_template", [False, True])
+@pytest.mark.parametrize(("seconds", "is_given"), [(0, True), (11, False)])
+def test_a_guests_second_click_gets_the_cookie_that_middleware_has_set(
+    site, settings, is_template, seconds, is_given
+):
+    def view(request):
+        request.basket = save()
+        return TemplateResponse(request, "thanks", status=302) if is_template else redirect("/page")
+
+    settings.MIDDLEWARE = [*MIDDLEWARE, f"{__name__}.basket_cookies"]
+    use_templates(settings, thanks="Thanks")
+    guest = Browser(site, is_guest=True)
+    guest.serve(idempotent(atomic=True, field="once")(view))
+    sent = {"once": "a" * 32}
+    cookie = guest.dropping_responses().submit(**sent).cookies["basket"].output()
+    let_pass(seconds)
+    second = guest.submit(**sent)
+    assert (is_replay(second), saved(), cookie in second.cookies.output()) == (True, 1, is_given)
