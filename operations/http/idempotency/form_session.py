@@ -167,6 +167,34 @@ class SessionWatch:
         session.modified = self._was_modified or bool(changes) or bool(key and has_other_key)
 
 
+def save_started(request: HttpRequest) -> str | None:
+    """Save the session that an API request has started, and return its key, unless it logs in."""
+    session = _session_of(request)
+    if session is None or not session.modified or _has_own_session(request):
+        return None
+    if session.is_empty() or SESSION_KEY in session:
+        return None
+    session.save()
+    return session.session_key or None
+
+
+def give_started(request: HttpRequest, key: str) -> None:
+    """Give that session to a duplicate without one, unless somebody has logged in to it since."""
+    if (session := _session_of(request)) is None or _has_own_session(request):
+        return
+    started = type(session)(session_key=key)
+    if SESSION_KEY not in started and started.session_key:
+        started.modified = True
+        request.session = started
+
+
+def _has_own_session(request: HttpRequest) -> bool:
+    """Whether the request's session is still the one that its cookie names."""
+    request.session.keys()  # loading drops the key of an expired session
+    key = request.session.session_key
+    return key is not None and key == request.COOKIES.get(settings.SESSION_COOKIE_NAME)
+
+
 def _replace_values(session: SessionBase, values: dict[str, Any]) -> None:
     session.clear()
     # Not update(): django-user-sessions notes the session's owner only in ``__setitem__``.
