@@ -33,6 +33,9 @@ class IdempotencyRecord(PinnedModel):
     )
     kind = models.CharField(max_length=100)
     key = models.CharField(max_length=255)
+    token_hash = models.TextField(  # noqa: DJ001
+        null=True, help_text="Which of the user's tokens has sent the key."
+    )
     fingerprint = models.CharField(max_length=64, help_text="SHA-256 of the canonical input.")
     fingerprint_version = models.PositiveSmallIntegerField()
     operation = models.OneToOneField(Operation, on_delete=models.PROTECT, related_name="record")

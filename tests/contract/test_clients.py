@@ -184,9 +184,22 @@ def test_clients_behind_one_user_reach_only_their_own_calls(site, restock, scope
 
 def test_a_user_may_renew_her_own_token(site, restock):
     site.auth = ApiToken(pk=1, user=site.user)
-    id = site.post().json()["id"]
+    id = site.post(key="k" * 32).json()["id"]
     site.auth = ApiToken(pk=2, user=site.user)
-    assert (site.post().json()["id"], reached(site, id)) == (id, {True})
+    assert (site.post(key="k" * 32).json()["id"], reached(site, id)) == (id, {True})
+
+
+def test_a_users_tokens_share_no_short_key_but_reach_the_same_calls(site, restock):
+    site.auth = ApiToken(pk=1, user=site.user)
+    id = site.post(key="1").json()["id"]
+    assert site.post(key="1").json()["id"] == id
+    site.auth = ApiToken(pk=2, user=site.user)
+    for refusal in site.post(key="1"), site.post(key="1", sku="other"):
+        assert (refusal.status_code, id in refusal.text) == (409, False)
+    IdempotencyRecord.objects.update(token_hash=None)
+    assert site.post(key="1").json()["id"] == id
+    IdempotencyRecord.objects.update(token_hash="another")
+    assert reached(site, id) == {True}
 
 
 @feature("Endpoints")

@@ -3,7 +3,9 @@
 from types import SimpleNamespace
 
 import pytest
+from django.apps.registry import Apps
 from django.contrib.auth.models import AnonymousUser, Group, User
+from django.db import models
 from django.http import JsonResponse
 from django.utils.functional import SimpleLazyObject
 from rest_framework.authentication import BaseAuthentication
@@ -16,6 +18,18 @@ pytestmark = pytest.mark.slow
 
 KEY = "k" * 32
 UNKNOWN = 409, "outcome_unknown"
+
+
+class OnlyToken(models.Model):
+    """A token such as DRF's. The model has a registry of its own, and no table."""
+
+    user = models.OneToOneField(User, models.DO_NOTHING, related_name="+")
+
+    class Meta:
+        apps, app_label = Apps(), "tokens"
+
+    def __str__(self):
+        return str(self.pk)
 
 
 class AsGiven(BaseAuthentication):
@@ -111,7 +125,8 @@ def test_only_the_credentials_of_the_first_request_are_compared(site):
         (lambda user, pk: ApiToken(pk=pk, user_id=user.pk + 1), True),
         (lambda _, pk: SimpleNamespace(application_id=pk), True),
         (lambda _, pk: None if pk == 1 else Group(pk=pk), True),
-        (lambda user, pk: ApiToken(pk=pk, user=user), False),
+        (lambda user, pk: ApiToken(pk=pk, user=user), True),
+        (lambda user, pk: OnlyToken(pk=pk, user=user), False),
         (lambda _, pk: SimpleNamespace(pk=pk, application_id=1), False),
         (lambda _, pk: f"token {pk}", False),
     ],
@@ -121,6 +136,19 @@ def test_a_users_client_is_what_her_token_names_besides_her(site, auth, is_other
     sent = [send(site, key="1", client=site.user, auth=auth(site.user, pk)) for pk in (1, 2, 1)]
     assert [each.status_code for each in sent] == [201, 409 if is_other else 201, 201]
     assert saved() == 1
+
+
+def test_a_users_tokens_share_a_long_key_and_one_that_was_stored_without_a_token(site):
+    def replays(key):
+        token = ApiToken(pk=2, user=site.user)
+        return is_replay(send(site, key=key, client=site.user, auth=token))
+
+    serve(site)
+    for key in KEY, "1":
+        send(site, key=key, client=site.user, auth=ApiToken(pk=1, user=site.user))
+    assert (replays(KEY), replays("1")) == (True, False)
+    StoredResponse.objects.update(token_hash=None)
+    assert (replays("1"), saved()) == (True, 2)
 
 
 def test_only_a_user_of_the_project_owns_a_stored_response(site):

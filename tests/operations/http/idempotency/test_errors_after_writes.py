@@ -170,7 +170,9 @@ def test_an_error_that_asks_for_a_resend_leaves_the_key_free(site, status, heade
     assert (site.statuses(), saved()) == ([status, status], 2)
 
 
-@pytest.mark.parametrize(("work", "is_used"), [(saved, False), (update_no_row, False), (save, True)])
+@pytest.mark.parametrize(
+    ("work", "is_used"), [(saved, False), (update_no_row, False), (save, True)]
+)
 def test_the_rows_of_a_test_case_are_not_taken_for_the_views(site, work, is_used):
     site.serve(refusing_after(work))
     blocks = TestCase._enter_atomics()

@@ -33,7 +33,14 @@ from tests.operations.http.idempotency.clicks import (
     send,
     waiting_clicks,
 )
-from tests.operations.http.idempotency.site import closing, code_of, is_replay, save, saved
+from tests.operations.http.idempotency.site import (
+    closing,
+    code_of,
+    elsewhere,
+    is_replay,
+    save,
+    saved,
+)
 
 pytestmark = pytest.mark.slow
 

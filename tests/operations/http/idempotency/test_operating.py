@@ -14,8 +14,8 @@ from rest_framework.response import Response
 from operations.admin import search
 from operations.models import Operation, StoredResponse
 from operations.observability import logs, process_counts
-from operations.operators.erasure import personal_data
 from operations.operators.controls import unknown_outcomes
+from operations.operators.erasure import personal_data
 from operations.store.controls.audit import Author
 from operations.store.housekeeping import prune
 from tests.operations.http.idempotency.site import is_replay
