@@ -3,6 +3,8 @@
 import itertools
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
+from functools import partial
+from uuid import UUID
 
 import pytest
 from django.db import transaction
@@ -109,3 +111,13 @@ def test_a_failed_deletion_skips_no_later_callback(counter, monkeypatch):
         counter.get.invalidate("a")
         transaction.on_commit(lambda: called.append("later"))
     assert called == ["later"]
+
+
+@pytest.mark.usefixtures("_store")
+def test_each_spelling_of_a_uuid_has_its_own_value_and_invalidates_the_others(new):
+    read, id = declare(lambda device: (device, new())), UUID(int=0xABCDEF << 100)
+    spellings = [(str(id),), (str(id).upper(),), (id.hex,), (id.hex.upper(),)]
+    assert [(read(*call)[0],) for call in spellings] == spellings
+    for given in (id,), *spellings:
+        invalidation = partial(read.invalidate, *given)
+        assert reached(read, [*spellings, (UUID(int=1),)], invalidation) == spellings
