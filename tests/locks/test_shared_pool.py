@@ -29,7 +29,7 @@ def test_all_parts_use_one_connection(database, spare, settings):
     with server.client() as observer:
         before = observer.info()["total_connections_received"]
         with Lease("account-1", ttl=LONG):
-            assert CacheServer().read([PRODUCT.key(sku="a")]) == ([None], [b"-"])
+            assert CacheServer().read([PRODUCT.key(sku="a")], "a@1") == ([None], [None])
             assert Counters(server.url, 7).count("requests", LONG)[0] == 1
             assert SUPPLIER.status().state == "closed"
         assert observer.info()["total_connections_received"] == before + 1
@@ -41,7 +41,7 @@ def test_a_cache_read_replaces_a_kept_connection_that_the_server_has_closed(spar
     with server.client() as observer:
         for _ in range(2):
             for _ in range(2 * CONNECTIONS):
-                assert CacheServer().read(["a@1"]) == ([None], [b"-"])
+                assert CacheServer().read(["a@1:a"], "a@1") == ([None], [None])
             assert observer.client_kill_filter(_type="normal", skipme=True) == 1
 
 

@@ -97,7 +97,7 @@ def use(values, settings):
 def test_one_url_serves_everything(stack, settings, form):
     with reached_by(form, stack.lab) as values:
         use(values, settings)
-        assert CacheServer().read(["a"]) == ([None], [b"-"])
+        assert CacheServer().read(["a@1:a"], "a@1") == ([None], [None])
         assert Counters(values["CACHE_URL"], 5).count("a", 60)[0] == 1
         assert not [*servers.check_broker(), *servers.check_clocks()]
         stack.env |= values

@@ -7,7 +7,7 @@
 --          a waiting reader creates it empty, so that other loads leave no key behind
 -- KEYS[4]  the value (string, see locks/cache/stored_value.py)
 -- KEYS[5]  the token of the reader that is loading it (string)
--- KEYS[6…] the versions of the entry and of the value's groups (strings), if there are any
+-- KEYS[6…] the versions of the entry and of the value's groups (strings)
 -- ARGV[1]  the random token of the caller
 -- ARGV[2]  how long the load may take, ms
 -- ARGV[3]  the longest time for which a value of the entry can be fresh, ms
@@ -39,7 +39,7 @@ local needed = ARGV[7] == '1' and tonumber(redis.pcall('ZSCORE', KEYS[2], 'ms'))
 local lease = math.max(ARGV[2], needed)
 
 -- A version outlasts this load. fill.lua makes it outlast the value.
-local run = KEYS[6] and ARGV[8] == '1' and run_id() or ''
+local run = ARGV[8] == '1' and run_id() or ''
 local parts = {}
 for at = 6, #KEYS do
   local part = text(KEYS[at])
@@ -51,7 +51,7 @@ for at = 6, #KEYS do
   end
   table.insert(parts, part)
 end
-local version = KEYS[6] and table.concat(parts, '.') or '-'
+local version = table.concat(parts, '.')
 
 local value = text(KEYS[4])
 local left -- for how long it is still fresh, ms

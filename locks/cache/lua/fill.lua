@@ -2,7 +2,7 @@
 --
 -- KEYS[1]  the value
 -- KEYS[2]  the token of the load
--- KEYS[3…] the versions of the entry and of the value's groups, if there are any
+-- KEYS[3…] the versions of the entry and of the value's groups
 -- ARGV[1]  the token that the caller has set with begin.lua
 -- ARGV[2]  the version that begin.lua returned
 -- ARGV[3]  for how long the value is fresh from now on, ms
@@ -23,7 +23,7 @@ local parts = {}
 for at = 3, #KEYS do
   table.insert(parts, redis.call('GET', KEYS[at]) or '')
 end
-if KEYS[3] and table.concat(parts, '.') ~= ARGV[2] then
+if table.concat(parts, '.') ~= ARGV[2] then
   return 0
 end
 local clock = redis.call('TIME')
