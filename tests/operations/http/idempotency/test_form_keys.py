@@ -315,7 +315,7 @@ def test_the_tag_renders_a_new_key_each_time_and_gives_a_guest_her_cookie(guests
 def test_a_fresh_card_token_is_refused_only_while_the_first_click_runs(browser, atomic):
     with first_click_running(browser, sent={"once": "a"}, field="once", atomic=atomic) as click:
         refused = click(card="fresh").result()
-        assert click(once="another form").result().status_code == 302
+        assert click(once="another-form").result().status_code == 302
     assert (refused.status_code, "already been sent" in refused.text, saved()) == (422, True, 2)
     assert (browser.submit(once="a", card="corrected").status_code, saved()) == (302, 3)
 

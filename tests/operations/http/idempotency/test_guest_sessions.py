@@ -74,6 +74,7 @@ def test_a_duplicate_keeps_its_own_session(site):
 
 
 def test_no_duplicate_gets_a_session_that_the_view_has_logged_in(site):
+    site.user.backend = "django.contrib.auth.backends.ModelBackend"
     site.serve(lambda request: login(request._request, site.user) or add_to_cart(request))
     assert SESSION_KEY in post()[0].session
     assert resent_session() == {}

@@ -4,7 +4,6 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db.models.signals import post_save
 from django.http import HttpResponse
-from django.utils.decorators import method_decorator
 from rest_framework.decorators import api_view, permission_classes
 from rest_framework.generics import CreateAPIView
 
@@ -33,9 +32,9 @@ def in_drf(handler):
     return api_view(["POST"])(permission_classes([])(handler))
 
 
-@method_decorator(exclusive, name="post")
 class Generic(CreateAPIView):
     permission_classes, serializer_class = [], GroupFields
+    post = exclusive(CreateAPIView.post)
 
 
 @pytest.fixture(autouse=True)
