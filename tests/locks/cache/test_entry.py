@@ -238,7 +238,7 @@ def test_any_text_may_be_a_dimension(cached: CachedCounter, cache_server: Valkey
     )
     assert entry.get_many([{"name": name} for name in wanted]) == wanted
     with cache_server.client() as client:
-        assert len(client.keys("*echo@*")) == len(wanted)
+        assert len(client.keys("*echo@1:*")) == len(wanted)
     assert [entry.get(name=name) for name in wanted] == wanted
     for name in wanted:
         assert all("!" <= letter <= "~" for letter in entry.key(name=name))

@@ -116,7 +116,7 @@ def test_the_value_of_a_load_slower_than_the_ttl_is_not_stored(
     cached.gate.set()
     assert late.result(PATIENCE) == 1
     with cache_server.client() as client:
-        assert client.keys("*cached*@*") == []
+        assert client.keys("*cached*@1:*") == []
 
 
 def test_the_value_of_a_load_slower_than_its_lease_is_not_stored(source: None, wire: Proxy) -> None:
