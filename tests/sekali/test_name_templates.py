@@ -31,5 +31,5 @@ def test_a_lease_excludes_a_template_with_another_spelling(database, locks, held
 def test_a_personal_uuid_in_capitals_is_hidden_in_its_name():
     name = storable(f"device:{CAPITALS}")
     with redaction.hiding([CAPITALS]):
-        assert str(ID) not in redaction.redact_key(name)
+        assert str(ID) not in redaction.redact_key(name) + redaction.redact(f"{name} is held.")
     assert str(ID) in redaction.redact_key(name)
