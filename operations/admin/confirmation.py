@@ -37,6 +37,7 @@ SHOWN = 10
 class ConfirmationForm(forms.Form):
     reason = ReasonField()
     shown_at = Instant(widget=forms.HiddenInput, initial=lambda: timezone.now().isoformat())
+    force = forms.BooleanField(required=False, label="Include revoked calls and finished steps")
 
 
 def author_of(request: HttpRequest) -> Author:
@@ -81,6 +82,7 @@ def confirm(
     act: Callable[..., HttpResponse | None],
     *,
     warnings: Sequence[str] = (),
+    offers_force: bool = False,
 ) -> HttpResponse | None:
     """Show the page, or call ``act(reason, shown_at)`` once it has been submitted.
 
@@ -106,6 +108,7 @@ def confirm(
         "examples": examples,
         "selection": selection,
         "warnings": warnings,
+        "offers_force": offers_force,
     }
     context["has_more"] = total > len(examples)
     return show(request, admin.site, "confirm", title, text=text, form=form, **context)

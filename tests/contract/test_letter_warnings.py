@@ -2,13 +2,16 @@
 
 import logging
 import re
+from contextlib import nullcontext
 from io import StringIO
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
+from django.utils import timezone
 
 from locks import Lease, LeaseLost, leased
 from operations import Refused, current_claim
+from operations.models import Operation
 from operations.operators.bulk_actions.progress import advance_runs
 from operations.operators.dead_letters import finished
 from tests.contract import feature
@@ -120,6 +123,35 @@ def test_finished_steps_get_the_box_before_they_run_again(jobs, chief):
     selected = chief.post(LIST, {"action": "run_again", "_selected_action": row.pk})
     for page in (selected, chief.get(f"{LIST}bulk/?action=run_again&state=failed")):
         assert "finished steps" in boxes(page)
+
+
+@feature(DEAD)
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize("way", ["selected", "page", "command", "bulk command"])
+def test_finished_steps_run_again_only_by_force(jobs, chief, settings, way, force):
+    settings.SEKALI_UNDO_TIME = 0
+
+    @jobs.declare(for_operation={"atomic": False}, for_task={"sekali": {"steps": True}})
+    def pay():
+        current_claim().step("charge", lambda: 1)
+        raise Refused("sold_out")
+
+    row = jobs.attempt(jobs.call(pay))
+    if way == "selected":
+        form = {"action": "run_again", "_selected_action": row.pk}
+        assert 'name="force"' in chief.post(LIST, form).text
+        form |= {"reason": "r", "shown_at": timezone.now().isoformat()}
+        chief.post(LIST, form | ({"force": "on"} if force else {}))
+    elif way == "page":
+        form = {"reason": "r", "canary": 1, "rate": 1, "failure_limit": 0.2}
+        box = {"include_surprises": "on"} if force else {}
+        chief.post(f"{LIST}bulk/?action=run_again&state=failed", form | box)
+    else:
+        words = ["run-again", row.pk] if way == "command" else ["bulk-run-again", "contract.pay"]
+        with nullcontext() if force else pytest.raises(CommandError, match="finished steps"):
+            call_command("sekali", "calls", *words, "--reason=r", *["--force"] * force)
+    advance_runs(), advance_runs()
+    assert Operation.objects.filter(kind=row.kind).count() == 1 + force
 
 
 @feature(DEAD)

@@ -118,10 +118,10 @@ def test_a_replay_can_wait_or_be_undone_and_a_discard_reads_alike(jobs, chief, d
 def test_a_replay_that_is_skipped_says_why(jobs, chief, die):
     letter = die()
     preview = f"{LETTERS}decide/?action=replay&id={letter.pk}"
-    assert "even if it is outdated" not in read(chief, preview)
+    assert "Replay it anyway" not in read(chief, preview)
     DeadLetter.objects.update(operation=None)
     says(chief, preview, "The dead letter would be skipped")
-    assert "even if it is outdated" in read(chief, preview)
+    assert "Replay it anyway" in read(chief, preview)
     page = submit(chief, preview)
     advance(ReplayRun.objects.get(), 3)
     says(chief, page, "Skipped")

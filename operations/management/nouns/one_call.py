@@ -73,6 +73,10 @@ class Command(VerbCommand):
             parser.add_argument(
                 "--value", metavar="JSON", help="The signal's value. Default: null."
             )
+        if self.verb == "run-again":
+            parser.add_argument(
+                "--force", action="store_true", help="Also if it was revoked or has finished steps."
+            )
         if self.verb != "show":
             add_author_arguments(parser, reason_required=False)
 
@@ -126,7 +130,7 @@ class Command(VerbCommand):
                 value = _value(options["value"])
                 interventions.send_signal(operation, options["signal"], value, author, reason)
             elif action == "run_again":
-                id = run_again(id, author, reason)
+                id = run_again(id, author, reason, force=options["force"])
                 write_remarks(self, repeated_steps.warnings([operation.pk]))
             elif action == "terminate":
                 terminating.terminate(operation, author, reason, _fail_unless_stopped)

@@ -80,7 +80,7 @@ def scan(action: Action, limits: Limits, *within: Q, run: ReplayRun | None = Non
             item.state = ItemState.SKIPPED
         elif item.id in own_repeats:
             item.skip(unexpected_matches.OWN_REPEAT)
-        elif item.surprise and selection.skip_surprises:
+        elif item.surprise in unexpected_matches.left_out(selection):
             item.skip(unexpected_matches.NOTES[item.surprise])
     return Scan(items, is_complete, reached)
 

@@ -20,8 +20,9 @@ class Selection:
     :param letters: the filter, if it selects dead letters. Their calls then match ``calls``
     :param limit: take only this many, the oldest first
     :param counted: the ``seq`` of each call that a preview has counted. No other call is selected
-    :param skip_surprises: leave out revoked calls, and calls that were created by "run again"
-    :param force: replay outdated dead letters too
+    :param skip_surprises: leave out every unexpected match, also a call made by "run again"
+    :param force: also take finished or outdated dead letters, and calls that were revoked or have
+        finished steps
     :param payload: the new payload of the one selected dead letter, from ``payload_edit``
     """
 

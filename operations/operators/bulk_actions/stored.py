@@ -60,6 +60,7 @@ def options_of(selection: Selection) -> dict[str, Any]:
     options = {
         "limit": selection.limit,
         "skip_surprises": selection.skip_surprises,
+        "force": selection.force,
         "confirm_names": selection.calls.confirm_names,
         "cancelled_by": selection.calls.cancelled_by,
     }
@@ -75,7 +76,8 @@ def columns_of(action: str, selection: Selection) -> dict[str, Any]:
     """Return the columns that say what a new bulk action selects."""
     columns = decision_of(action, selection)
     if selection.letters is None:
-        return columns | {"filter": options_of(selection), "force": False, "last_letter": 0}
+        options = {"filter": options_of(selection), "force": selection.force}
+        return columns | options | {"last_letter": 0}
     newest = selection.letters.up_to_now().newest or 0
     counted = selection.letters.newest
     return columns | {"last_letter": newest if counted is None else min(counted, newest)}
@@ -113,6 +115,7 @@ def selection_of(run: ReplayRun) -> Selection:
             CallFilter.of(run),
             limit=run.filter.get("limit"),
             skip_surprises="skip_surprises" in run.filter,
+            force=run.force,
         )
     letters = letter_filter.LetterFilter() if run.collected else _letters_of(run)
     return Selection.of(letters, force=run.force, payload=run.payload)

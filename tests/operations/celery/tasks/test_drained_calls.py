@@ -390,7 +390,7 @@ def test_a_call_with_a_link_runs_again_beside_a_plain_one(task, echo):
     revoked = index.apply_async(["a"], link=echo.s())
     revoked.revoke()
     index.delay("a")
-    run_again(UUID(revoked.id), Author("test"), "test")
+    run_again(UUID(revoked.id), Author("test"), "test", force=True)
     testing.drain()
     assert Operation.objects.get(kind="celery:echo").state == "done"
 

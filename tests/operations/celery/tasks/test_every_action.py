@@ -12,7 +12,7 @@ from django.db.models.functions import Now
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 
-from operations import Refused, testing
+from operations import NotReady, Refused, testing
 from operations.admin import bulk_pages
 from operations.celery.calls.message import Message
 from operations.models import Attempt, DeadLetter, Operation, ReplayRun
@@ -244,7 +244,7 @@ def test_unique_calls_that_a_cancel_leaves_still_merge(task):
 
 
 @pytest.mark.in_ci("page", "command")
-@pytest.mark.parametrize("how", ["page", "page that stops early", "ticked box", "command"])
+@pytest.mark.parametrize("how", ["page", "page that stops early", "ticked box", "command", "force"])
 def test_a_preview_names_surprises_and_a_page_leaves_them_out(export, ran, chief, monkeypatch, how):
     export.delay("repeated"), command("calls", "bulk-cancel", "*", "--reason=r")
     command("calls", "run-again", Operation.objects.get().pk, "--reason=r")
@@ -260,13 +260,14 @@ def test_a_preview_names_surprises_and_a_page_leaves_them_out(export, ran, chief
     assert chief.get(url).context["preview"].total == "1"
     if how == "page that stops early":
         monkeypatch.setattr(bulk_pages, "LIMITS", Limits(rows=1))
-    if how == "command":
-        command("calls", "bulk-run-again", "*", *FAST)
+    if how in ("command", "force"):
+        command("calls", "bulk-run-again", "*", *FAST, *["--force"] * (how == "force"))
     else:
         box = {"include_surprises": "on"} if how == "ticked box" else {}
         chief.post(url, CARE | hidden_fields(chief, url) | box)
     finish()
-    assert ran == (["wanted"] if "page" in how else ["repeated", "revoked", "wanted"])
+    others = ["repeated"] if how == "command" else ["repeated", "revoked"]
+    assert ran == (["wanted"] if "page" in how else [*others, "wanted"])
 
 
 def test_only_the_applications_own_cancel_counts_as_revoked(task, export, deliver):
@@ -275,7 +276,27 @@ def test_only_the_applications_own_cancel_counts_as_revoked(task, export, delive
     command("dead-letters", "discard", "--all", *FAST), finish()
     export.delay("revoked").revoke()
     preview = json.loads(command("calls", "bulk-run-again", "*", "--json"))
-    assert (preview["count"], preview["surprises"]) == (4, {"revoked": 1})
+    assert (preview["count"], preview["surprises"]) == (3, {"revoked": 1})
+
+
+def test_a_call_that_was_revoked_while_it_was_deferred_needs_force(task):
+    @task("publish")
+    def publish():
+        raise NotReady(600)
+
+    result = publish.delay()
+    testing.drain(), result.revoke(), testing.drain(skip_waits=True)
+    assert "1 will be skipped, and 0 will run" in command("calls", "bulk-run-again", "*")
+    with pytest.raises(CommandError, match="has revoked it"):
+        command("calls", "run-again", result.id, "--reason=r")
+    assert "It runs again" in command("calls", "run-again", result.id, "--reason=r", "--force")
+
+
+def test_revoked_calls_do_not_use_up_a_limit(export, ran):
+    export.delay("revoked").revoke(), export.delay("first"), export.delay("second")
+    command("calls", "bulk-cancel", "*", "--reason=r")
+    command("calls", "bulk-run-again", "*", "--limit=1", *FAST), finish()
+    assert ran == ["first"]
 
 
 def test_arguments_are_filtered_before_the_limit_applies(export, chief, monkeypatch):

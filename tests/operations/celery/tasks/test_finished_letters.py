@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 from celery import chord
+from celery.exceptions import Ignore
 from django.contrib.auth.models import Group
 from django.db import transaction
 from kombu.exceptions import EncodeError
@@ -13,6 +14,7 @@ from locks import LeaseLost, leased
 from operations import operation, testing
 from operations.models import DeadLetter
 from operations.operators.bulk_actions import run_preview
+from operations.operators.bulk_actions.progress import advance_runs
 from operations.operators.dead_letters import finished
 from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
@@ -117,6 +119,41 @@ def test_an_operation_says_so_too(db, atomic):
 
     charge.enqueue()
     assert bool(only_letter().function_finished) == writes_have_stayed() == (not atomic)
+
+
+def is_replayed(letter, *options):
+    command("replay", letter.pk, *options)
+    advance_runs()
+    letter.refresh_from_db()
+    return letter.state == "replayed"
+
+
+@pytest.mark.quick
+@pytest.mark.parametrize(
+    ("options", "is_safe"),
+    [({}, False), ({"acks_late": True}, False), ({"sekali": {"rerun_lost": True}}, True)],
+)
+def test_a_finished_function_is_replayed_only_by_force_or_if_it_is_safe(
+    tasks, settings, options, is_safe
+):
+    settings.SEKALI_UNDO_TIME = 0
+    declare(tasks.app, lambda: {object()}, **options).delay()
+    letter = only_letter()
+    assert is_replayed(letter) == is_safe
+    assert is_safe or is_replayed(letter, "--force")
+
+
+def test_an_atomic_task_that_has_committed_its_failure_is_replayed_only_by_force(tasks, settings):
+    def book(self):
+        Group.objects.create(name="charged")
+        self.update_state(state="FAILURE", meta={"exc_type": "ValueError", "exc_message": ["No"]})
+        raise Ignore
+
+    settings.SEKALI_UNDO_TIME = 0
+    declare(tasks.app, book, bind=True, sekali={"atomic": True}).delay()
+    letter = only_letter()
+    assert (writes_have_stayed(), is_replayed(letter)) == (True, False)
+    assert is_replayed(letter, "--force")
 
 
 def test_the_preview_names_a_letter_that_its_sample_has_missed(tasks):

@@ -41,7 +41,9 @@ def test_the_confirmation_the_preview_and_the_command(refused, admin_client, nam
     ):
         assert page.status_code == 200
         assert (escape(named) in page.text) == ("finished steps" in page.text) == bool(names)
-    call_command("sekali", "calls", "run-again", id, "--reason=test", stdout=said, stderr=said)
+    call_command(
+        "sekali", "calls", "run-again", id, "--reason=test", "--force", stdout=said, stderr=said
+    )
     assert (named in said.getvalue()) == bool(names)
 
 
