@@ -202,3 +202,19 @@ def test_blocked_operations_do_not_start_load_shedding(monkeypatch: pytest.Monke
     LoadShedding().update()
     assert acceptance.refusal(KIND, owner()) is None
     assert acceptance.refusal("scripted.fifo", owner()) is not None
+
+
+@pytest.mark.parametrize(
+    ("scope", "is_said"), [("south", True), ("north/imports", False), ("", False)]
+)
+def test_the_page_and_doctor_say_that_another_tenant_waits(scope, is_said) -> None:
+    first, second, elsewhere = accept_one(), accept_one(), accept_one(on="elsewhere")
+    for id, its_scope in (first, "north"), (second, scope), (elsewhere, "west"):
+        Operation.objects.filter(pk=id).update(scope=its_scope)
+    kill(first)
+    assert claim(second) is None
+    admin = Client()
+    admin.force_login(User.objects.create_superuser("root"))
+    page = admin.get(f"/admin/operations/deadletter/{letter_of(first).pk}/change/")
+    for text in page.text, problems():
+        assert ("Calls of other tenants" in text) == is_said
