@@ -231,7 +231,10 @@ class Filter:
     def _hidden_in(self, shown: Any) -> list[Any]:
         if self._kind is None and isinstance(shown, dict):  # a task's name and id are no secrets
             shown = {name: value for name, value in shown.items() if name != REQUEST}
-        found = redaction.hidden_in(self._payload, shown)
+        stored = self._payload
+        if self._kind and self._kind.task and isinstance(stored, dict):
+            stored = StoredCall(stored).readable().payload
+        found = redaction.hidden_in(stored, shown)
         return [value for value in found if value != encoding.MASK]
 
     @cached_property

@@ -3,7 +3,9 @@
 import re
 
 import pytest
+from celery import Celery
 
+from operations.celery.tasks import mistakes
 from tests.docs.pages import blocks, new_project, on_test_servers, read
 
 pytestmark = pytest.mark.slow
@@ -245,3 +247,25 @@ def test_only_check_imports_further_task_modules(project):
 def test_the_checks_leave_the_application_open_for_schedules(project):
     code = "from django.core import checks; from mysite import app; checks.run_checks()"
     assert project.host.shell(f"{code}; print(app.finalized)") == "False\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "namespace", "name"),
+    [
+        ("django.conf:settings", "JOBS", "JOBS_TASK_SOFT_TIME_LIMIT"),
+        ("django.conf:settings", None, "CELERYD_TASK_SOFT_TIME_LIMIT"),
+        ({"BROKER_URL": "memory://"}, None, "CELERYD_TASK_SOFT_TIME_LIMIT"),
+        ({"broker_url": "memory://"}, None, "task_soft_time_limit"),
+        ({}, "jobs", "jobs_task_soft_time_limit"),
+    ],
+)
+def test_the_hint_for_a_time_limit_names_a_setting_that_works(settings, source, namespace, name):
+    def application(source):
+        return Celery(set_as_current=False, fixups=[], config_source=source, namespace=namespace)
+
+    assert mistakes._limit_setting(application(source)) == name
+    if isinstance(source, dict):
+        source = source | {name: 600}
+    else:
+        setattr(settings, name, 600)
+    assert application(source).conf.task_soft_time_limit == 600
