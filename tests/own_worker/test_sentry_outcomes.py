@@ -154,6 +154,40 @@ def test_sentry_gets_no_personal_or_secret_argument(new_shop, lab):
     assert ("zoe@" in str(events), "Harbour" in str(events)) == (False, False)
 
 
+WITH_LOGS = """
+from sentry_sdk.integrations.logging import LoggingIntegration
+
+def print_log(log, _):
+    with open(LOGS, "a") as file:
+        print(log, file=file)
+
+sentry_sdk.init(
+    sentry_sdk.get_client().dsn, integrations=[LoggingIntegration()], before_send_log=print_log
+)
+
+@shared_task(sekali={"personal": ["address"]})
+def greet(address, link_secret):
+    logging.getLogger("shop").warning("Greeting somebody")
+    if link_secret:
+        raise ValueError(f"Cannot send {link_secret} to {address}")
+"""
+
+
+def test_sentry_logs_get_the_projects_lines_but_no_hidden_argument(new_shop, lab, tmp_path):
+    (logs := tmp_path / "logs").touch()
+    with receiver(lab.port()) as sentry:
+        shop = new_shop("durable", ADD_ONS="sentry", SENTRY_DSN=sentry.env["SENTRY_DSN"])
+        shop.project.append("shop/tasks.py", f"{INVITE}\nLOGS = {str(logs)!r}{WITH_LOGS}")
+        worker = shop.worker("-P solo -l info")
+        calls = "[greet.delay('zoe@example.com', each).id for each in ('Harbour', '', '')]"
+        shop.evaluate("shop.tasks", calls)
+        wait_until(lambda: logs.read_text().count("Greeting somebody") == 3)
+        worker.terminate()
+    assert [
+        line for line in logs.read_text().splitlines() if "zoe@" in line or "Harbour" in line
+    ] == []
+
+
 OUTSIDE_ATTEMPTS = """
 import signal, time
 from celery import Celery

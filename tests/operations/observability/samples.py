@@ -16,6 +16,7 @@ SECRETS = [
     ("rk_live_abcdef123456 has no permission", "abcdef123456"),
     ("pi_123_secret_456 leaked", "_secret_456"),
     ("token eyJhbGciOiJI.eyJzdWIiOiIx.SflKxwRJSM", "eyJzdWIiOiIx"),
+    ("AccountName=shop;AccountKey=c2VjcmV0+b2YvYXp1cmU==;EndpointSuffix=x", "b2YvYXp1cmU"),
     ("AKIAIOSFODNN7EXAMPLE denied", "AKIAIOSFODNN7EXAMPLE"),
     ("-----BEGIN RSA PRIVATE KEY-----\nMIIE\n-----END RSA PRIVATE KEY-----", "MIIE"),
     ("card 4242 4242 4242 4242 declined", "4242 4242"),
