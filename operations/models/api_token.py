@@ -6,6 +6,7 @@ from typing import ClassVar
 from django.conf import settings
 from django.db import models
 
+from operations.models.user_field import UserField
 from sekali.pinned_model import PinnedModel
 
 
@@ -17,7 +18,7 @@ def digest(token: str) -> str:
 class ApiToken(PinnedModel):
     """A token of a user. The token itself is shown once, when it is made."""
 
-    user = models.ForeignKey(
+    user = UserField(
         settings.AUTH_USER_MODEL, on_delete=models.CASCADE, related_name="sekali_api_tokens"
     )
     name = models.CharField(max_length=100)

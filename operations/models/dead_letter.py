@@ -8,6 +8,7 @@ from django.db.models import Q
 
 from operations.formats.choices import UNSETTLED, Category, LetterState, LinksSent
 from operations.models.operation import Operation
+from operations.models.user_field import UserField
 from sekali.pinned_model import PinnedModel
 
 
@@ -39,7 +40,7 @@ class DeadLetter(PinnedModel):
     signature = models.CharField(max_length=64)
     state = models.CharField(max_length=10, choices=LetterState.choices)
     created_at = models.DateTimeField()
-    decided_by = models.ForeignKey(
+    decided_by = UserField(
         settings.AUTH_USER_MODEL, on_delete=models.SET_NULL, null=True, related_name="+"
     )
     decided_at = models.DateTimeField(null=True)

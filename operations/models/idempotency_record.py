@@ -8,6 +8,7 @@ from django.db.models import Q
 
 from operations.models.array_field import ArrayField
 from operations.models.operation import Operation
+from operations.models.user_field import UserField
 from sekali.pinned_model import PinnedModel
 
 #: The name of the unique constraint that alone decides whether a user's idempotency key is new.
@@ -21,7 +22,7 @@ class IdempotencyRecord(PinnedModel):
     known as long as its row exists: ``expires_at`` only tells when the row may be pruned.
     """
 
-    owner = models.ForeignKey(
+    owner = UserField(
         settings.AUTH_USER_MODEL, models.CASCADE, null=True, db_index=False, related_name="+"
     )
     #: If an idempotency key has a scope or has no owner, this column holds ``<owner>:<scope>``, and

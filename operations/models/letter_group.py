@@ -6,6 +6,7 @@ from django.conf import settings
 from django.db import models
 
 from operations.models.array_field import ArrayField
+from operations.models.user_field import UserField
 from sekali.pinned_model import PinnedModel
 
 
@@ -25,7 +26,7 @@ class LetterGroup(PinnedModel):
     total = models.BigIntegerField(help_text="All dead letters that ever arrived.")
     first_seen = models.DateTimeField()
     last_seen = models.DateTimeField()
-    assignee = models.ForeignKey(
+    assignee = UserField(
         settings.AUTH_USER_MODEL,
         on_delete=models.SET_NULL,
         null=True,

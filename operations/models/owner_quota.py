@@ -6,6 +6,7 @@ from django.conf import settings
 from django.db import models
 from django.db.models.functions import Now
 
+from operations.models.user_field import UserField
 from sekali.pinned_model import PinnedModel
 
 
@@ -15,7 +16,7 @@ class OwnerQuota(PinnedModel):
     ``operations.store.controls.quotas`` reads the limits and writes the counts.
     """
 
-    owner = models.ForeignKey(
+    owner = UserField(
         settings.AUTH_USER_MODEL, on_delete=models.CASCADE, db_index=False, related_name="+"
     )
     kind = models.CharField(max_length=100)

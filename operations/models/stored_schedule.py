@@ -5,6 +5,7 @@ from typing import ClassVar
 from django.conf import settings
 from django.db import models
 
+from operations.models.user_field import UserField
 from sekali.pinned_model import PinnedModel
 
 
@@ -23,7 +24,7 @@ class StoredSchedule(PinnedModel):
     cron = models.TextField(blank=True)
     timezone = models.TextField()
     overlap = models.CharField(max_length=10, blank=True, help_text="Empty: as the kind declares.")
-    owner = models.ForeignKey(settings.AUTH_USER_MODEL, models.CASCADE, null=True, related_name="+")
+    owner = UserField(settings.AUTH_USER_MODEL, models.CASCADE, null=True, related_name="+")
     scope = models.CharField(max_length=255, blank=True)
     priority = models.SmallIntegerField()
     payload = models.JSONField()
