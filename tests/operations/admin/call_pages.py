@@ -19,7 +19,7 @@ def confirmation(client, action, *ids, url=LIST, across=0):
     form = {"action": action, "_selected_action": ids, "select_across": across}
     shown_at = client.post(url, {**form, "index": 0}).context["form"]["shown_at"].value()
     form |= {"reason": "incident", "shown_at": shown_at}
-    return lambda: client.post(url, form, follow=True).text
+    return lambda **more: client.post(url, form | more, follow=True).text
 
 
 def confirm(client, query, **pace):

@@ -33,8 +33,8 @@ def top(client, id):
     return re.search(r'<section class="card situation.*?</section>', page, re.DOTALL)[0]
 
 
-def again(id):
-    return read("sekali", "calls", "run-again", id, "--reason", "restocked")["id"]
+def again(id, *options):
+    return read("sekali", "calls", "run-again", id, "--reason", "restocked", *options)["id"]
 
 
 @pytest.fixture
@@ -233,7 +233,7 @@ def test_old_arguments_do_not_replace_those_of_a_debounced_operation():
     old.cancel()
     waiting = index.enqueue(1, price=20).id
     with pytest.raises(CommandError, match=str(waiting)):
-        again(old.id)
+        again(old.id, "--force")
     assert Operation.objects.get(pk=waiting).payload["price"] == 20
 
 

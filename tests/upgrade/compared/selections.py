@@ -71,7 +71,6 @@ def fill():
     call(6)
     command("sekali calls bulk-cancel * --reason=r")
     call(10)
-    send.delay(1).revoke()
 
 
 def random_lines(chance):

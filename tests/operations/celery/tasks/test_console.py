@@ -66,8 +66,8 @@ def test_a_hidden_value_is_hidden_everywhere(mail, staff, case):
     mail.apply_async(**CALLS[case])
     seen = all_that_viewers_see(staff, dead())
     assert SECRET not in seen
-    assert ("customer=4711" in seen) == (case != "pickled")
-    assert bool(finding.find("4711", limit=1).ids) == (case != "pickled")
+    assert "customer=4711" in seen
+    assert finding.find("4711", limit=1).ids
 
 
 def test_other_values_are_shown_and_hidden_ones_on_request(mail):

@@ -313,7 +313,7 @@ def test_a_worker_forgets_only_the_revocations_of_dead_calls(app, tasks):
 def test_a_revoked_call_with_a_resource_runs_again_under_a_new_id(app, tasks, notes, name):
     result = tasks.in_turn.apply_async([name], countdown=600)
     app.control.revoke(result.id, reply=True, timeout=PATIENCE, limit=1)
-    id = run_again(ended(result).pk, Author("test"), "test")
+    id = run_again(ended(result).pk, Author("test"), "test", force=True)
     assert outbox.run_now([id])  # it has kept its countdown
     get(new := app.AsyncResult(task_id_of(id)))
     assert (ended(new).resource, len(notes.of(name))) == (f"order:{name}", 2)
