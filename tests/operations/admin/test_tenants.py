@@ -31,7 +31,7 @@ def test_every_page_and_staff_route_says_where_operators_log_in(admin_client, ad
         for send in admin_client.get, admin_client.post:
             response = send(url, headers=headers)
             assert (response.status_code, "public schema" in response.text) == (403, True), url
-    assert "/admin/operations/" not in admin_client.get("/admin/").text
+    assert "/admin/operations/deadletter/" not in admin_client.get("/admin/").text
     assert not AuditEntry.objects.exists()
 
 
@@ -39,14 +39,15 @@ def test_every_page_and_staff_route_says_where_operators_log_in(admin_client, ad
 def test_operators_keep_their_access(admin_client, admin_user, settings, schema, apps):
     settings.TENANT_APPS = apps
     token = {"Authorization": f"Bearer {issue_in(schema, admin_user)}"}
-    assert "/admin/operations/" in admin_client.get("/admin/").text
+    assert "/admin/operations/deadletter/" in admin_client.get("/admin/").text
     assert admin_client.get("/admin/operations/operation/").status_code == 200
     assert admin_client.get(f"{API}ops/dead-letters", headers=token).status_code == 200
 
 
 @pytest.mark.parametrize(("schema", "status"), [("public", 200), ("south", 403)])
 def test_the_sites_autocomplete_is_guarded_too(admin_client, monkeypatch, schema, status):
-    monkeypatch.setattr(admin.site.get_model_admin(Operation), "search_fields", ["kind"])
+    for option in "search_fields", "ordering":
+        monkeypatch.setattr(admin.site.get_model_admin(Operation), option, ["kind"])
     connection.schema_name = schema
     field = {"app_label": "operations", "model_name": "deadletter", "field_name": "operation"}
     assert admin_client.get("/admin/autocomplete/", field).status_code == status

@@ -12,15 +12,15 @@ from kombu.exceptions import EncodeError
 
 from locks import LeaseLost, leased
 from operations import operation, testing
-from operations.models import DeadLetter
+from operations.models import DeadLetter, ReplayRun
 from operations.operators.bulk_actions import run_preview
-from operations.operators.bulk_actions.progress import advance_runs
 from operations.operators.dead_letters import finished
 from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.canvas_app import tasks
 from tests.operations.operators.dead_letters.command_line import command
+from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import LETTERS, read
 
 pytestmark = pytest.mark.slow
@@ -123,7 +123,7 @@ def test_an_operation_says_so_too(db, atomic):
 
 def is_replayed(letter, *options):
     command("replay", letter.pk, *options)
-    advance_runs()
+    advance(ReplayRun.objects.latest("pk"), 3)
     letter.refresh_from_db()
     return letter.state == "replayed"
 
@@ -133,23 +133,19 @@ def is_replayed(letter, *options):
     ("options", "is_safe"),
     [({}, False), ({"acks_late": True}, False), ({"sekali": {"rerun_lost": True}}, True)],
 )
-def test_a_finished_function_is_replayed_only_by_force_or_if_it_is_safe(
-    tasks, settings, options, is_safe
-):
-    settings.SEKALI_UNDO_TIME = 0
+def test_a_finished_function_is_replayed_only_by_force_or_if_it_is_safe(tasks, options, is_safe):
     declare(tasks.app, lambda: {object()}, **options).delay()
     letter = only_letter()
     assert is_replayed(letter) == is_safe
     assert is_safe or is_replayed(letter, "--force")
 
 
-def test_an_atomic_task_that_has_committed_its_failure_is_replayed_only_by_force(tasks, settings):
+def test_an_atomic_task_that_has_committed_its_failure_is_replayed_only_by_force(tasks):
     def book(self):
         Group.objects.create(name="charged")
         self.update_state(state="FAILURE", meta={"exc_type": "ValueError", "exc_message": ["No"]})
         raise Ignore
 
-    settings.SEKALI_UNDO_TIME = 0
     declare(tasks.app, book, bind=True, sekali={"atomic": True}).delay()
     letter = only_letter()
     assert (writes_have_stayed(), is_replayed(letter)) == (True, False)
