@@ -60,7 +60,7 @@ def test_an_immutable_errback_is_a_call_with_its_options(child):
 
 
 @pytest.mark.parametrize("sekali", [ATOMIC, {"rerun_lost": True}, {"resource": "pager"}])
-def test_an_errback_with_options_is_a_call_that_gets_the_failure(child, sekali):
+def test_an_errback_with_options_is_a_call_that_gets_the_failure(child, locks, sekali):
     alert, told = listening(child.app, sekali=sekali)
     options = {"link_error": alert.s("sales"), "headers": {"shop": "north"}}
     result = failing(child.app).apply_async(["ann"], **options)
