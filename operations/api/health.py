@@ -10,7 +10,7 @@ from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.module_loading import import_string
 from django.views.decorators.csrf import csrf_exempt
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.http import problem
 from operations.observability import logs
 from operations.operators.controls.needed_servers import needs_own_broker

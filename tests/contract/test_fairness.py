@@ -1,9 +1,9 @@
 """What keeps one tenant's backlog from delaying another tenant."""
 
 from operations.definitions import registry
+from operations.engine.store.candidates import Candidates
 from operations.formats.stored_call import StoredCall
 from operations.store.claiming import claims
-from operations.store.claiming.candidates import Candidates
 from tests.contract import feature
 from tests.operations.store.steps import pull
 

@@ -7,8 +7,8 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from operations import Dependency, DependencyError
-from operations.calling.broker import get_broker
 from operations.dependencies import BreakerPolicy, dependency
+from operations.engine.broker import get_broker
 from operations.models import KindControl, Operation
 from operations.running.dispatch import trials
 from operations.running.dispatch.dispatcher import Dispatcher

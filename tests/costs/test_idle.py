@@ -9,8 +9,8 @@ from contextlib import ExitStack, closing
 import pytest
 
 from operations import operation, testing
-from operations.calling.broker import get_broker
 from operations.definitions import registry
+from operations.engine.broker import get_broker
 from operations.models import DeadLetter
 from operations.running.dispatch import duties
 from operations.running.dispatch.dispatcher import Dispatcher

@@ -22,8 +22,8 @@ from deploy.local import TREE, platform_commands
 from deploy.local.ports import HOST
 from deploy.local.private_files import private_directory
 from deploy.local.server_account import server_account
-from operations.calling.broker.messages import queue_name
 from operations.definitions import registry
+from operations.engine.broker.messages import queue_name
 from operations.models import Node
 from sekali.conf import Conf
 from tests.deploy.time_limits import longest_time_limit

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import pytest
 
 from deploy.local.server_account import server_account
-from operations.calling.broker.messages import queue_name
+from operations.engine.broker.messages import queue_name
 from tests.failover.load import QUICK_RESCUE, Load
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import RabbitServer

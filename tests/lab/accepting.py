@@ -8,11 +8,11 @@ from django.contrib.auth import get_user_model
 from django.db import connection
 from uuid_utils.compat import uuid7
 
-from operations.calling.broker import get_broker
 from operations.calling.submission import Submission
 from operations.definitions import payload, registry
 from operations.definitions.encoding import plain
 from operations.definitions.fingerprint import FINGERPRINT_VERSION, digest, essential
+from operations.engine.broker import get_broker
 from operations.store.accepting import acceptance
 from operations.store.controls.audit import Author
 from operations.store.waiting.messages import Envelope

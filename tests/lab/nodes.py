@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from django.utils import timezone
 
-from operations.calling.broker.messages import queue_name
+from operations.engine.broker.messages import queue_name
 from operations.models import Node
 from operations.store.accepting import deployments
 

@@ -62,7 +62,7 @@ def _production_timeouts(monkeypatch, settings):
     from sekali.conf import conf
 
     # A broker keeps the time-out with which it was first used.
-    monkeypatch.setattr("operations.calling.broker.selection._brokers", _production_brokers)
+    monkeypatch.setattr("operations.engine.broker.selection._brokers", _production_brokers)
     for name in GENEROUS:
         monkeypatch.delenv(name)
         setattr(settings, _as_setting(name), None)

@@ -8,8 +8,8 @@ import pytest
 from django.utils import timezone
 
 from locks.leases.process_identity import HOST
-from operations.calling.broker import get_broker
-from operations.calling.broker.messages import queue_name
+from operations.engine.broker import get_broker
+from operations.engine.broker.messages import queue_name
 from operations.models import Attempt, Node, Operation
 from operations.store.waiting.messages import Envelope
 from purchases.gateway_dependency import PAYMENTS

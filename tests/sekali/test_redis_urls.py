@@ -15,7 +15,8 @@ from deploy.local.server_account import server_account
 from locks import Lease, LeaseUnavailable
 from locks.cache.server import CacheServer
 from locks.sentinel import client_for
-from operations.calling.broker import BrokerUnavailable, get_broker
+from operations.calling.broker.errors import BrokerUnavailable
+from operations.engine.broker import get_broker
 from operations.http.rate_limits import Counters
 from operations.operators.diagnostics.doctor import servers
 from sekali.redis_urls import completed

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import product
 from typing import Any, NamedTuple
 
-from operations.calling.broker import BrokerUnavailable
+from operations.calling.broker.errors import BrokerUnavailable
 from operations.celery.calls import addresses, publishing, refusals
 from operations.store.accepting import deployments
 from sekali import lazy

@@ -9,7 +9,7 @@ import threading
 import time
 import uuid
 
-from operations.calling.broker import after_commit
+from operations.calling.broker import waking
 from operations.definitions import Kind
 from operations.store.waiting.messages import Envelope
 
@@ -34,6 +34,6 @@ class Alarm:
                 return
             self._timer.cancel()
         wake_up = Envelope(item, self._kind.name)
-        self._at, self._timer = at, threading.Timer(at - now, after_commit.publish, [wake_up])
+        self._at, self._timer = at, threading.Timer(at - now, waking.wake, [[wake_up]])
         self._timer.daemon = True
         self._timer.start()

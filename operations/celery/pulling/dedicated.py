@@ -19,14 +19,14 @@ from django.core.cache import close_caches
 from django.db import connections
 
 from locks.leases.process_identity import set_process_name
-from operations.calling.broker import selection
-from operations.calling.broker.messages import queue_name
 from operations.celery import celery_hooks
 from operations.celery.calls import addresses
 from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot
 from operations.celery.pulling import log_listeners, own_application
 from operations.celery.pulling.wake_up import WakeUp
+from operations.engine.broker import selection
+from operations.engine.broker.messages import queue_name
 from operations.models import Node
 from operations.observability import traces
 from operations.observability.logs import TextFormatter

@@ -10,7 +10,7 @@ from typing import Any
 
 from django.db import transaction
 
-from operations.calling.broker.after_commit import publish_on_commit
+from operations.calling.broker.waking import wake_after_commit
 from operations.models import Operation
 from operations.operators.bulk_actions.call_filter import with_ids
 from operations.store.controls import audit
@@ -41,7 +41,7 @@ def _run_now(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
 
 def _cancel(ids: list[uuid.UUID]) -> Collection[uuid.UUID]:
     cancelled, woken = cancel_for_operator(ids)
-    publish_on_commit(woken)
+    wake_after_commit(woken)
     return cancelled
 
 

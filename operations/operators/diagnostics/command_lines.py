@@ -5,7 +5,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from operations.calling.broker import selection
+from operations.engine.broker import selection
 from operations.store.accepting import deployments
 from operations.store.controls.workers import Role, needed_roles
 

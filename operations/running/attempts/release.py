@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import locks
 from locks.leases.backends.interface import HeldLease
-from operations.calling.broker import get_broker
+from operations.calling.broker.waking import wake
 from operations.formats import celery_kinds
 from operations.formats.choices import State
 from operations.observability import logs
@@ -62,7 +62,7 @@ def publish_woken(woken: Sequence[Envelope]) -> None:
     """Wake workers for calls that have waited for a resource."""
     if woken:
         crash_point("woken.chosen")
-        get_broker().wake(woken)
+        wake(woken)
 
 
 def complete_rescue(

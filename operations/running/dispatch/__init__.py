@@ -6,7 +6,6 @@
 ``duties``             has the periodic functions that higher layers register
 ``dispatcher``         has the main loop
 ``helper_threads``     keeps an unresponsive server from holding up other work
-``wake_ups``           wakes workers for due calls that no worker is about to take
 ``dependency_pacing``  limits wake-ups while a dependency is down or recovering
 ``trials``             sends the call that tries whether a dependency is back
 =====================  ==============================================================

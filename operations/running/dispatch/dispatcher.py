@@ -14,12 +14,14 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
+from typing import Protocol
 
 from django.db import OperationalError, connection
 from psycopg.errors import LockNotAvailable
 
 from locks.cache import invalidation_records
-from operations.calling.broker import Broker, BrokerUnavailable, after_commit
+from operations.calling.broker import waking
+from operations.calling.broker.errors import BrokerUnavailable
 from operations.calling.schedules import Scheduler
 from operations.definitions import registry
 from operations.observability import logs, process_counts
@@ -27,9 +29,9 @@ from operations.observability.crashpoints import crash_point
 from operations.observability.metrics import ROUNDS
 from operations.running.attempts import complete_rescue
 from operations.running.dispatch import duties, helper_threads, stranded_calls
+from operations.running.dispatch.helper_threads import OWN_BROKER
 from operations.running.dispatch.presence import Presence
 from operations.running.dispatch.trials import Trials
-from operations.running.dispatch.wake_ups import OWN_BROKER, Waker
 from operations.store.accepting import deployments
 from operations.store.claiming import next_up, rates
 from operations.store.controls import backlog
@@ -73,6 +75,27 @@ ON CONFLICT (id) DO UPDATE SET confirmed_at = excluded.confirmed_at
 """
 
 
+class Waker(Protocol):
+    """Wakes workers for the due calls of operations. ``operations.engine`` has the class."""
+
+    #: When a limit may next allow a waiting call, on the monotonic clock.
+    again_at: float
+
+    def expect(self, operations: list[Row]) -> None: ...
+
+    def wake(self, *, only_limited: bool = False) -> int: ...
+
+
+class Broker(Protocol):
+    """What the dispatcher needs of the broker of operations."""
+
+    address: str
+
+    def ping(self) -> None: ...
+
+    def waker(self, guard: Callable[[], AbstractContextManager[None]]) -> Waker: ...
+
+
 class Dispatcher:
     """Makes rounds until it is told to stop.
 
@@ -84,7 +107,7 @@ class Dispatcher:
     def __init__(self, broker: Broker | None, presence: Presence | None = None) -> None:
         self._broker, self._presence = broker, presence
         self._errors_logged = partial(_errors_logged, broker, presence)
-        self._waker = broker and Waker(broker, self._errors_logged)
+        self._waker = broker and broker.waker(self._errors_logged)
         self._trials = Trials()
         self._agenda = Agenda()
         self._load_shedding = LoadShedding()
@@ -239,10 +262,10 @@ class Dispatcher:
                 step()
 
     def _fire_schedules(self) -> None:
-        with after_commit.collecting() as wake_ups:
+        with waking.collecting() as wake_ups:
             self._scheduler.tick()
         if wake_ups:
-            helper_threads.run(OWN_BROKER, partial(after_commit.publish, *wake_ups))
+            helper_threads.run(OWN_BROKER, partial(waking.wake, wake_ups))
 
     def _rescue(self) -> None:
         """Rescue the running calls whose claims have expired.

@@ -27,6 +27,9 @@ from sekali import fork_gate
 
 log = logs.get_logger(__name__)
 
+#: The name under which :func:`run` runs steps that need the operations' broker.
+OWN_BROKER = "Sekali's broker"
+
 
 #: Seconds for which the dispatcher waits for a step in a helper thread before going on without it.
 #: A healthy step takes less. A step that makes no progress for this long is reported as stalled.

@@ -13,12 +13,11 @@ from operator import attrgetter
 
 from django.db import connection
 
-from operations.calling.broker import Broker
 from operations.definitions import registry
 from operations.models import Node
 from operations.observability import traces
 from operations.running.dispatch import duties
-from operations.running.dispatch.dispatcher import Dispatcher
+from operations.running.dispatch.dispatcher import Broker, Dispatcher
 from operations.running.dispatch.migrating import wait_for_migrations
 from operations.running.dispatch.presence import Presence, listed
 from operations.store.accepting import deployments

@@ -7,8 +7,6 @@
 - ``held_values`` holds calls after a ``Retry-After``, or behind the breaker of their value.
 - ``value_trials`` releases the trial calls of those breakers.
 - ``map_calls`` applies a task's controls to its ``map()`` and ``chunks()``.
-- ``candidates`` lists what a worker process tries to claim next.
-- ``batch_candidates`` does that for an operation that takes batches.
 - ``claims`` claims a call, and checks that the claim still holds.
 - ``batches`` claims the items of a batch together.
 - ``claim_parts`` has the parts of the statement that claims.

@@ -2,7 +2,6 @@
 
 - ``outbox`` gets due calls to workers, for the dispatcher.
 - ``trial_order`` gives the order in which calls make a circuit breaker's trials.
-- ``first_due`` finds the first due call of each operation.
 - ``messages`` says which messages the caller of a statement must publish.
 - ``delivery`` follows the next message of a Celery call.
 - ``dropped_messages`` replaces a message that has found its call locked.

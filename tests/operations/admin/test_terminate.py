@@ -5,7 +5,7 @@ from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
 
 from operations import operation
-from operations.calling.broker import selection
+from operations.engine.broker import selection
 from operations.models import Operation
 from operations.operators.tasks import terminating
 from tests.lab.accepting import accept

@@ -9,11 +9,11 @@ from django.utils import timezone
 
 from operations import operation
 from operations.calling import schedules
-from operations.calling.broker import get_broker
 from operations.calling.schedules import Scheduler, Timetable, ticks
 from operations.definitions import registry
 from operations.definitions.cron import ambiguity
 from operations.definitions.timetable import timetable_problems
+from operations.engine.broker import get_broker
 from operations.models import Operation, Schedule
 from operations.operators.diagnostics.checks import check_cron
 from operations.running.dispatch.dispatcher import Dispatcher

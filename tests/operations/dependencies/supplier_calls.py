@@ -4,7 +4,7 @@ import uuid
 
 from django.contrib.auth import get_user_model
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.store.waiting.messages import Envelope
 from tests.lab.accepting import accept
 

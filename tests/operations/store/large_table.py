@@ -7,7 +7,7 @@ from typing import Any
 
 import psycopg
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.ended import reading

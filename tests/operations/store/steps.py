@@ -9,11 +9,11 @@ from typing import Any
 from django.db import connection
 
 from operations.definitions import registry
+from operations.engine.store.candidates import Candidates
 from operations.formats.choices import Category
 from operations.models import Operation
 from operations.running.attempts.claim import Claim
 from operations.store.claiming import claims
-from operations.store.claiming.candidates import Candidates
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.claiming.claims import ClaimRequest
 from operations.store.ending.ending_types import Failure

@@ -10,6 +10,7 @@ from django.test import Client
 from django.utils import timezone
 
 from operations.definitions import registry
+from operations.engine.store.first_due import Fronts
 from operations.models import DeadLetter, IdempotencyRecord, Operation
 from operations.operators.dead_letters.groups import with_blocked
 from operations.operators.diagnostics.doctor import causes
@@ -21,7 +22,6 @@ from operations.store.ending import deferral, rescue, settlement
 from operations.store.ending.ending_types import Done
 from operations.store.housekeeping import prune
 from operations.store.waiting import unknown_kinds
-from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import accept, owner
 from tests.operations.store.steps import RETENTION
 from tests.operations.store.strict_kind import (

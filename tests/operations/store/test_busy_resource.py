@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 from django.db.models.functions import Now
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import Operation
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.controls import kind_controls

@@ -7,12 +7,12 @@ from django.db.models import F
 
 from operations import operation
 from operations.definitions import registry
+from operations.engine.store.first_due import Fronts
 from operations.models import DeadLetter, KindControl, Operation
 from operations.store.ended import dead_letters
 from operations.store.ending import cancellation, deferral, settlement
 from operations.store.ending.ending_types import Defer, Retry
 from operations.store.waiting import outbox, unknown_kinds
-from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import accept, backlog, owner
 from tests.operations.store.steps import FAILURE, RETENTION, claim
 

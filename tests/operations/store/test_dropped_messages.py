@@ -8,12 +8,12 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import operation
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
+from operations.engine.store.candidates import Candidates
 from operations.models import Operation
 from operations.running.attempts.executor import Executor
 from operations.running.attempts.session import Session
 from operations.running.dispatch.dispatcher import Dispatcher
-from operations.store.claiming.candidates import Candidates
 from operations.store.housekeeping import prune
 from operations.store.waiting import outbox
 from tests.operations.running.attempts.running import elsewhere, sql

@@ -9,7 +9,7 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations import OperationFailed, operation
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import DeadLetter, Operation
 from operations.observability import process_counts
 from operations.operators.diagnostics.figures import waiting

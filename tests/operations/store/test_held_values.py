@@ -10,10 +10,10 @@ from django.db import connection, transaction
 from django.db.models.functions import Now
 
 from operations import Dependency, DependencyError, operation
-from operations.calling.broker import get_broker
 from operations.definitions import registry
 from operations.dependencies.calling_attempt import Responses
 from operations.dependencies.client_errors import retry_after_of
+from operations.engine.broker import get_broker
 from operations.models import HeldValue, KindControl, Operation, RateStart, RateTurn, ThrottledKey
 from operations.running.dispatch import duties
 from operations.running.dispatch.dispatcher import Dispatcher

@@ -9,11 +9,11 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from operations.definitions import registry
+from operations.engine.store import candidates
+from operations.engine.store.first_due import Fronts
 from operations.models import Operation
 from operations.store import cutoff
-from operations.store.claiming import candidates
 from operations.store.ended import reading
-from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import accept, backlog
 from tests.lab.scripted.operations import local
 from tests.operations.running.attempts.running import elsewhere, sql

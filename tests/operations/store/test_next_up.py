@@ -8,6 +8,7 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import NotAccepting, operation
+from operations.engine.store.first_due import Fronts
 from operations.models import KindControl, Operation
 from operations.store.claiming import claims, next_up
 from operations.store.controls.load_shedding import LoadShedding
@@ -15,7 +16,6 @@ from operations.store.ending import deferral, settlement
 from operations.store.ending.cancellation import request_cancel
 from operations.store.ending.ending_types import Done
 from operations.store.waiting import outbox
-from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import backlog
 from tests.lab.query_plans import explained
 from tests.lab.scripted.operations import local

@@ -23,12 +23,12 @@ from hypothesis.strategies import booleans, fixed_dictionaries, integers, lists,
 
 from operations import operation
 from operations.definitions import registry
+from operations.engine.store.batch_candidates import BatchCandidates
 from operations.models import Operation, RateStart, ThrottledKey
 from operations.running.attempts.executor import Executor
 from operations.running.attempts.session import Session
 from operations.store.accepting import acceptance
 from operations.store.claiming import claims, next_up, rates
-from operations.store.claiming.batch_candidates import BatchCandidates
 from operations.store.controls import kind_controls
 from operations.store.ending import deferral, rescue, settlement
 from operations.store.ending.cancellation import request_cancel

@@ -9,18 +9,18 @@ from django.db.models.functions import Now
 
 from locks import Lease
 from operations import operation
-from operations.calling.broker import get_broker
 from operations.calling.schedules import Scheduler
+from operations.engine.broker import get_broker
+from operations.engine.store.candidates import Candidates
+from operations.engine.store.first_due import Fronts
 from operations.models import Operation, Schedule, Step
 from operations.operators.diagnostics.doctor import work
 from operations.running.attempts.executor import Executor
 from operations.running.attempts.session import Session
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.claiming import claims
-from operations.store.claiming.candidates import Candidates
 from operations.store.running import steps
 from operations.store.waiting import outbox
-from operations.store.waiting.first_due import Fronts
 from tests.lab.waiting import wait_until
 from tests.operations.running.attempts.running import attempt, elsewhere, row, sql
 from tests.operations.store.steps import in_thread

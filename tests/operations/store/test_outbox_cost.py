@@ -3,12 +3,12 @@
 import pytest
 
 from operations.definitions import registry
+from operations.engine.store.first_due import Fronts
 from operations.models import Operation
 from operations.operators.diagnostics.doctor.work import check_time_limits
 from operations.store.claiming import next_up
 from operations.store.ending import rescue
 from operations.store.waiting import outbox
-from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import backlog, owner
 from tests.lab.query_plans import explained
 

@@ -15,24 +15,25 @@ from django.test.utils import CaptureQueriesContext
 
 from locks import Lease
 from operations import operation
-from operations.calling.broker import get_broker
 from operations.definitions import registry
 from operations.definitions.rate import parse_rate
+from operations.engine.broker import get_broker
+from operations.engine.broker import waker as wake_ups
+from operations.engine.store import candidates
+from operations.engine.store.first_due import Fronts
 from operations.models import Operation, RateStart, ThrottledKey
 from operations.operators.dead_letters import review
 from operations.operators.diagnostics.doctor.kinds import examine_kinds
 from operations.operators.diagnostics.figures import waiting
 from operations.running.dispatch import dispatcher as dispatching
-from operations.running.dispatch import wake_ups
 from operations.running.dispatch.dispatcher import Dispatcher
-from operations.store.claiming import candidates, next_up, rates
+from operations.store.claiming import next_up, rates
 from operations.store.controls import kind_controls
 from operations.store.ended import reading
 from operations.store.ending import deferral, settlement
 from operations.store.ending.ending_types import Done, Retry
 from operations.store.housekeeping.statistics import analyze_outgrown_tables
 from operations.store.waiting import outbox, unknown_kinds
-from operations.store.waiting.first_due import Fronts
 from operations.testing import drain
 from tests.lab.accepting import operator
 from tests.lab.query_plans import explained

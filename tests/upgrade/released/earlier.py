@@ -10,7 +10,7 @@ PATHS = {
     "tokens": ["http.tokens", "tokens"],
     "Author": ["store.controls.audit:Author", "controls.audit:Author"],
     "kind_controls": ["store.controls.kind_controls", "controls.kind_controls"],
-    "get_broker": ["calling.broker:get_broker", "broker:get_broker"],
+    "get_broker": ["engine.broker:get_broker", "calling.broker:get_broker", "broker:get_broker"],
     "Dispatcher": ["running.dispatch.dispatcher:Dispatcher", "dispatch.dispatcher:Dispatcher"],
 }
 

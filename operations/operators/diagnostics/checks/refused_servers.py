@@ -9,7 +9,8 @@ from redis.exceptions import RedisError
 from redis.retry import Retry
 
 from locks.sentinel import client_for
-from operations.calling.broker import BrokerUnavailable, get_broker
+from operations.calling.broker.errors import BrokerUnavailable
+from operations.engine.broker import get_broker
 from operations.observability import logs
 from operations.observability.redaction import redact
 from sekali.conf import conf

@@ -18,8 +18,8 @@ from locks.cache.metrics import shared_totals
 from locks.database import database_alias
 from locks.leases.backends.valkey.server import server_for
 from locks.sentinel import client_for, place_of
-from operations.calling.broker import get_broker
 from operations.celery.calls import connections
+from operations.engine.broker import get_broker
 from operations.operators.controls.needed_servers import (
     needs_own_broker,
     uses_broker_url,

@@ -5,9 +5,9 @@ from contextlib import ExitStack
 from functools import cache
 from typing import Any
 
-from operations.calling.broker import get_broker
 from operations.celery.calls import addresses, connections, refusals
 from operations.definitions import registry
+from operations.engine.broker import get_broker
 from operations.observability import logs, metrics
 from operations.operators.controls.needed_servers import needs_own_broker
 from operations.operators.diagnostics.exporter.sample import Sample, Samples

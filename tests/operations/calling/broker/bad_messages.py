@@ -8,7 +8,7 @@ from typing import Any
 
 import amqp
 
-from operations.calling.broker.messages import BODY, Outgoing, queue_name
+from operations.engine.broker.messages import BODY, Outgoing, queue_name
 
 KIND = "scripted.local"
 #: The name of that operation's queue on the server.

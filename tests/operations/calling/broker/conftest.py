@@ -8,8 +8,8 @@ import pytest
 from django.conf import LazySettings
 
 from deploy.local.server_account import server_account
-from operations.calling.broker import get_broker
-from operations.calling.broker.messages import queue_name
+from operations.engine.broker import get_broker
+from operations.engine.broker.messages import queue_name
 from operations.models import Operation
 from tests.lab.accepting import accept
 from tests.lab.fixtures import make_available

@@ -13,7 +13,7 @@ import pytest
 from django.contrib.auth import get_user_model
 from django.db import connection
 
-from operations.calling.broker import BrokerUnavailable
+from operations.calling.broker.errors import BrokerUnavailable
 from operations.http.tokens import issue
 from tests.lab.accepting import accept
 from tests.lab.crash import Crash

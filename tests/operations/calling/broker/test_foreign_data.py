@@ -6,8 +6,8 @@ import pytest
 import redis
 from django.conf import LazySettings
 
-from operations.calling.broker import get_broker
-from operations.calling.broker.messages import queue_name
+from operations.engine.broker import get_broker
+from operations.engine.broker.messages import queue_name
 from operations.models import Operation
 from operations.running.dispatch.dispatcher import Dispatcher
 from tests.lab.accepting import accept

@@ -6,7 +6,7 @@ from itertools import cycle
 
 import pytest
 
-from operations.calling.broker import BrokerUnavailable
+from operations.calling.broker.errors import BrokerUnavailable
 from operations.models import Operation
 from tests.lab.accepting import accept, owner
 from tests.lab.rabbitmq import RabbitServer

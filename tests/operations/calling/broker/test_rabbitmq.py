@@ -10,9 +10,10 @@ from django.conf import LazySettings
 from django.utils import timezone
 
 from deploy.local.ports import HOST
-from operations.calling.broker import BrokerUnavailable, get_broker
-from operations.calling.broker.interface import Broker
-from operations.calling.broker.messages import queue_name
+from operations.calling.broker.errors import BrokerUnavailable
+from operations.engine.broker import get_broker
+from operations.engine.broker.interface import Broker
+from operations.engine.broker.messages import queue_name
 from operations.models import Operation
 from operations.operators.diagnostics.doctor.servers import check_broker
 from operations.store.waiting.messages import Envelope

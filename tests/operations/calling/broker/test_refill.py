@@ -2,7 +2,7 @@
 
 import pytest
 
-from operations.calling.broker import BrokerUnavailable
+from operations.calling.broker.errors import BrokerUnavailable
 from tests.lab.accepting import backlog
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.waiting import wait_until

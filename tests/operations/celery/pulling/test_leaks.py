@@ -4,7 +4,7 @@ from contextlib import ExitStack
 
 import pytest
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import Operation
 from operations.store.waiting.messages import Envelope
 from tests.lab.accepting import accept

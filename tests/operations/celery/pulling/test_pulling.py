@@ -8,8 +8,8 @@ from django.contrib.auth.models import Group
 
 from deploy.local.ports import HOST
 from operations import operation
-from operations.calling.broker import get_broker
-from operations.calling.broker.messages import Outgoing
+from operations.engine.broker import get_broker
+from operations.engine.broker.messages import Outgoing
 from operations.models import DeadLetter, Operation
 from operations.store.waiting.messages import Envelope
 from tests.lab.processes import answers

@@ -4,7 +4,7 @@ import uuid
 
 import pytest
 
-from operations.calling.broker import selection
+from operations.engine.broker import selection
 from operations.models import Attempt, Operation
 from tests.lab.accepting import accept
 from tests.lab.processes import Stack

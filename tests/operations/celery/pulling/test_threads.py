@@ -4,9 +4,9 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from operations.calling.broker import get_broker
-from operations.calling.broker.messages import Outgoing
 from operations.calling.handles import Handle
+from operations.engine.broker import get_broker
+from operations.engine.broker.messages import Outgoing
 from operations.models import Attempt, DeadLetter
 from tests.lab.waiting import wait_until
 from tests.operations.celery.pulling.threaded.helpers import at_gate, ended, jobs, labels, start

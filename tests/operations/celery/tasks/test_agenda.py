@@ -12,10 +12,10 @@ from django.db import connection
 from django.db.models.functions import Now
 
 from operations import operation, testing
-from operations.calling.broker import get_broker
-from operations.calling.broker.messages import queue_name
 from operations.celery.tasks import declaration
 from operations.definitions import registry
+from operations.engine.broker import get_broker
+from operations.engine.broker.messages import queue_name
 from operations.models import (
     Chord,
     KindControl,

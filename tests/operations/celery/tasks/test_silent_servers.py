@@ -19,11 +19,12 @@ from django.db import OperationalError, connection, connections
 from django.db.models.functions import Now
 
 from operations import operation, testing
-from operations.calling.broker import BrokerUnavailable, get_broker, selection
-from operations.calling.broker.messages import queue_name
+from operations.calling.broker.errors import BrokerUnavailable
 from operations.celery import make_durable
 from operations.celery.calls import servers
 from operations.celery.dispatcher import dispatching
+from operations.engine.broker import get_broker, selection
+from operations.engine.broker.messages import queue_name
 from operations.models import Chord, Node, Operation, StoredSchedule, UnreportedSuccess
 from operations.running.dispatch import helper_threads, turns
 from operations.running.dispatch.presence import Presence, in_background

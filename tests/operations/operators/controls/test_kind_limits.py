@@ -13,7 +13,7 @@ from django.db.models import F
 from django.test import Client as Browser
 
 from operations.api.kind_control_views import KindChange
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import Attempt, AuditEntry, KindControl, Operation, RateStart
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.controls import kind_controls

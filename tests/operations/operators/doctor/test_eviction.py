@@ -3,7 +3,7 @@
 import pytest
 
 from locks import Lease
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.operators.diagnostics.doctor import servers
 from tests.lab.accepting import accept
 from tests.locks.conftest import spare  # noqa: F401

@@ -11,7 +11,7 @@ from django.db.models import F
 from django.db.models.functions import Now
 from django.utils import timezone
 
-from operations.calling.broker import BrokerUnavailable
+from operations.calling.broker.errors import BrokerUnavailable
 from operations.models import Heartbeat, Node, Operation
 from operations.running.dispatch import duties, presence, turns
 from operations.running.dispatch.dispatcher import Dispatcher

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from django.db import transaction
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import Attempt, Operation
 from operations.observability.crashpoints import crash_point
 from operations.store.running import steps

@@ -14,10 +14,11 @@ from operations import operation
 from operations.celery.caller import hooks
 from operations.celery.pulling import turn as pulling
 from operations.definitions import registry
+from operations.engine.store import candidates
 from operations.models import Attempt, Heartbeat, KindControl, Operation
 from operations.running.attempts.executor import Executor
 from operations.running.attempts.session import Session
-from operations.store.claiming import candidates, next_up
+from operations.store.claiming import next_up
 from operations.store.database.prepared import Plans
 from tests.lab.waiting import wait_until
 from tests.operations.running.attempts.running import elsewhere, failures, row, sql, write, written

@@ -13,10 +13,10 @@ from django.db import connection
 from django.db.models import F
 
 from operations import operation
-from operations.calling.broker import get_broker
 from operations.definitions import registry
+from operations.engine.broker import get_broker
+from operations.engine.broker import waker as wake_ups
 from operations.models import BrokerMark, Operation, RateStart
-from operations.running.dispatch import wake_ups
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.claiming import claims
 from operations.store.ending import settlement
@@ -92,7 +92,7 @@ def test_callers_wake_workers_until_messages_wait(client: redis.Redis) -> None:
 
 @database_only
 def test_a_full_queue_has_a_place_for_each_further_kind(client, monkeypatch):
-    monkeypatch.setattr("operations.calling.broker.wake_ups.SHARED_INTERVAL", 3600)
+    monkeypatch.setattr("operations.engine.broker.wake_ups.SHARED_INTERVAL", 3600)
     jobs = [operation(f"t.{name}", queue="shared")(lambda: None) for name in "abc"]
     for job in jobs:
         for _ in range(10):
@@ -106,7 +106,7 @@ def test_a_full_queue_has_a_place_for_each_further_kind(client, monkeypatch):
 @database_only
 def test_a_busy_kind_does_not_fill_the_places_of_idle_ones(client, monkeypatch):
     """A job of another kind would wait for a job of the busy one for each message before it."""
-    monkeypatch.setattr("operations.calling.broker.wake_ups.SHARED_INTERVAL", 0)
+    monkeypatch.setattr("operations.engine.broker.wake_ups.SHARED_INTERVAL", 0)
     busy, other, *_ = [operation(f"t.{n}", queue="shared")(lambda: None) for n in range(13)]
     for _ in range(20):
         busy.enqueue()

@@ -8,15 +8,15 @@ from django.db.models import F
 from django.db.models.functions import Mod, Now
 from django.test.utils import CaptureQueriesContext
 
-from operations.calling.broker import get_broker
 from operations.definitions import registry
+from operations.engine.broker import get_broker
+from operations.engine.store import candidates
+from operations.engine.store.candidates import FEW
+from operations.engine.store.first_due import Fronts
 from operations.models import Operation
-from operations.store.claiming import candidates
-from operations.store.claiming.candidates import FEW
 from operations.store.ending import settlement
 from operations.store.ending.ending_types import Done
 from operations.store.waiting import outbox
-from operations.store.waiting.first_due import Fronts
 from tests.lab.accepting import accept, backlog, owner
 from tests.lab.query_plans import explained
 from tests.lab.waiting import wait_until

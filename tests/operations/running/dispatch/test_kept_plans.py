@@ -5,7 +5,7 @@ import math
 import pytest
 from django.db import DataError, connection, transaction
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import KindControl
 from operations.running.dispatch import dispatcher
 from operations.running.dispatch.dispatcher import Dispatcher

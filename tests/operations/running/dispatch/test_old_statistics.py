@@ -12,7 +12,7 @@ import pytest
 from django.db import connection
 from django.db.models import F
 
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import Operation
 from operations.operators.diagnostics.exporter.operation_metrics import (
     attempts,

@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 import pytest
 from django.db.models import F
 
-from operations.calling.broker.messages import sent_at_header, sent_at_of
+from operations.engine.broker.messages import sent_at_header, sent_at_of
 from operations.models import Operation
 from operations.store.claiming import claims
 from operations.store.claiming.claimed_row import ClaimedRow

@@ -8,7 +8,7 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import operation
-from operations.calling.broker import get_broker
+from operations.engine.broker import get_broker
 from operations.models import Operation
 from operations.operators.diagnostics.figures.kind_status import list_kinds
 from operations.running.dispatch.dispatcher import Dispatcher

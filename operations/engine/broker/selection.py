@@ -5,16 +5,17 @@ dispatcher wakes it.
 """
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
+from operations.store.waiting.messages import Envelope
 from sekali import lazy
 from sekali.conf import conf
 from sekali.in_memory import is_in_memory
-lazy from operations.calling.broker.interface import Broker
+lazy from operations.engine.broker.interface import Broker
 
 _applications = lazy.function("operations.store.accepting.deployments:list_applications")
-_memory_broker = lazy.function("operations.calling.broker.memory:MemoryBroker")
+_memory_broker = lazy.function("operations.engine.broker.memory:MemoryBroker")
 
 #: Returns whether an application of the project is suitable. ``operations/apps.py`` sets this.
 carries_wake_ups: Callable[[Any], bool] = lambda _: False  # noqa: E731
@@ -43,3 +44,12 @@ def get_broker() -> Broker:
         else:
             _brokers.setdefault(key, broker_of(worker_application or application()))
     return _brokers[key]
+
+
+def of_worker(app: Any) -> Broker | None:
+    """Return the broker for the dispatcher of the application's worker, if it knows operations."""
+    return get_broker() if app is worker_application else None
+
+
+def wake(calls: Sequence[Envelope]) -> None:
+    get_broker().wake(calls)

@@ -37,14 +37,6 @@ def queue_name(queue: str) -> str:
     return QUEUE_PREFIX + queue
 
 
-def turn_of(claimed_by: str) -> str:
-    """Return the id of the request under which a worker knows a running operation.
-
-    ``pulling.wake_up.process_name()`` puts that id into the claim.
-    """
-    return claimed_by.rpartition("/")[2].partition(".")[2][:36]
-
-
 def sent_at_header(sent_at: datetime | None) -> str:
     return sent_at.isoformat() if sent_at else ""
 

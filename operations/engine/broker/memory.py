@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 
-from operations.calling.broker.interface import Broker
-from operations.calling.broker.messages import Outgoing
+from operations.engine.broker.interface import Broker
+from operations.engine.broker.messages import Outgoing
 
 
 class MemoryBroker(Broker):

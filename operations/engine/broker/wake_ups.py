@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from django.db import Error
 
 from operations.definitions import registry
-from operations.store.waiting.first_due import Fronts
+from operations.engine.store.first_due import Fronts
 from operations.store.waiting.messages import Envelope
 from sekali.conf import conf
 

@@ -2,18 +2,20 @@
 
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 
 from locks.cache.breaker import Breaker, breaker_for
 from operations.calling.broker.errors import BrokerUnavailable
-from operations.calling.broker.messages import Outgoing
-from operations.calling.broker.wake_ups import WakeUps
 from operations.definitions import registry
+from operations.engine.broker.messages import Outgoing
+from operations.engine.broker.wake_ups import WakeUps
 from operations.observability import logs, process_counts
 from operations.observability.metrics import PUBLISHED
 from operations.store.accepting import deployments
 from operations.store.waiting.messages import Envelope
 from sekali.conf import conf
+lazy from operations.engine.broker.waker import Waker
 
 log = logs.get_logger(__name__)
 
@@ -64,6 +66,10 @@ class Broker(ABC):
                 self.publish(self.wake_ups.wanted(envelopes))
             except BrokerUnavailable as error:
                 self._pause(error)
+
+    def waker(self, guard: Callable[[], AbstractContextManager[None]]) -> Waker:
+        """Return what sends a dispatcher's wake-ups through this broker."""
+        return Waker(self, guard)
 
     def _pause(self, error: BrokerUnavailable) -> None:
         self._breaker.failed()

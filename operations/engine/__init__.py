@@ -1,0 +1,5 @@
+"""The engine of ``@operation``. A Celery task needs nothing from this package.
+
+- ``broker`` sends the wake-ups that make workers fetch calls.
+- ``store`` has the SQL with which those workers choose their next calls.
+"""
