@@ -14,9 +14,10 @@ from django.db import transaction
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
-from operations.calling.enqueueing import Enqueuer
-from operations.definitions import Kind, invocation, registry
+from operations.definitions import Kind, invocation
 from operations.definitions.hidden_parameters import Parameters
+from operations.engine.definitions.registration import register
+from operations.engine.enqueueing import Enqueuer
 from operations.errors import BadPayload, ClaimLost, NotReady
 from operations.formats.choices import Outcome, State
 from operations.models import Attempt, Operation
@@ -87,7 +88,7 @@ class Backend(backends.BaseTaskBackend):  # type: ignore[misc, name-defined]
         # Register with ``again=True``, since Django creates an instance for each thread, and new
         # ones when a test changes TASKS.
         self._kinds: dict[str, Kind] = {
-            queue: registry.register(
+            queue: register(
                 self._prefix + queue,
                 self._run,
                 None,

@@ -10,9 +10,9 @@ from drf_spectacular.utils import OpenApiResponse
 
 from operations.api.operation_representation import OperationRepresentation
 from operations.api.preconditions import ExpectedVersion
-from operations.definitions.batch import BatchSignature
 from operations.definitions.own_serializers import ParameterField
 from operations.definitions.serializer_fields import shape_of
+from operations.engine.definitions.batch import BatchSignature
 from operations.formats import celery_kinds
 from operations.http.schema import IDEMPOTENCY_KEY, IF_MATCH, PREFER, etag_headers, header, problems
 

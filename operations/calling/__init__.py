@@ -1,7 +1,7 @@
-"""How application code declares an operation, makes a call, and follows that call.
+"""How a call is stored and followed, whether it is a task's or an operation's.
 
-- ``decorator`` is ``@operation``, and ``enqueueing`` its ``enqueue()``. Start there.
-- ``submission`` stores one call for each request, and ``broker`` wakes a worker for it.
+- ``submission`` stores one call for each request. Start there.
+- ``broker`` wakes workers, and decides when a message is lost.
 - ``handles``, ``open_calls`` and ``current_claim`` find calls that exist.
 - ``middleware`` carries the caller's context to the worker, and ``schedules`` repeats calls.
 """

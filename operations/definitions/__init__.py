@@ -6,8 +6,7 @@ process may not define that task.
 
 =====================  ===========================================================
 ``registry``           registers a task or operation, and finds it by its name
-``kind``               the class :class:`Kind`
-``task``               what only a Celery task has
+``kind``               the classes :class:`Kind` and :class:`TaskKind`
 ``option_types``       reads the ways to write an option
 ``option_checks``      rejects options that cannot work
 ``signature``          a function's signature as a schema
@@ -30,16 +29,13 @@ process may not define that task.
 ``value_fields``       the form field for a typed value
 ``drf``                imports REST framework on first use
 ``backoff``            how long to wait before a retry
-``compensation``       the operation that undoes the effects of a call
-``on_failure``         the operation that runs when a call is refused or dead
 =====================  ===========================================================
 
-To add an option to ``@operation``:
+To add an option that both ``sekali=`` and ``@operation`` take:
 
-1. Add a field to ``Kind``, and one to ``registry.Options``. If Celery tasks may use the option, put
-   the latter in ``SharedOptions`` instead.
+1. Add a field to ``Kind``, and one to ``SharedOptions`` in ``option_types``.
 2. Give its type in ``option_types`` and its range in ``option_checks``.
-3. Describe it in the docstring in ``calling.decorator``, from which the reference is made.
+3. Describe it in the docstring of :func:`operations.operation`, from which the reference is made.
 4. If the option needs no row, add it to ``_HARMLESS`` in ``sekali.task_options``. Otherwise a
    worker stores each plain message for such a task before it runs the task.
 """

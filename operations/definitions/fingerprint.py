@@ -18,9 +18,8 @@ from django.core import exceptions
 
 from operations.definitions import drf
 from operations.definitions.encoding import plain
-from operations.definitions.kind import Kind, Payload
+from operations.definitions.kind import Kind, Payload, TaskKind
 from operations.definitions.serializer_fields import MISMATCH, child_of, fields_of, fixed_default
-from operations.definitions.task import Task
 from operations.formats.stored_call import StoredCall
 
 #: A fingerprint of version 1 is a hash of the validated values without defaults. Its call's payload
@@ -60,7 +59,7 @@ def essential(kind: Kind, data: Payload) -> Payload:
     return {name: value for name, value in data.items() if name not in kind.incidental}
 
 
-def is_same_call(task: Task, sent: Payload, stored: Payload, fingerprint: str) -> bool:
+def is_same_call(task: TaskKind, sent: Payload, stored: Payload, fingerprint: str) -> bool:
     """Whether a Celery call has the same ``args`` and ``kwargs`` as a stored one.
 
     If the stored arguments were erased, compare with their hash, ``fingerprint``. That hash
@@ -70,7 +69,7 @@ def is_same_call(task: Task, sent: Payload, stored: Payload, fingerprint: str) -
     call = {name: sent.get(name) for name in ("args", "kwargs")}
     if not StoredCall(stored).is_erased:
         return digest(call) == digest({name: stored.get(name) for name in call})
-    named, parameters = task.by_confirmed_name(sent) or {}, task.signature().parameters
+    named, parameters = task.by_confirmed_name(sent) or {}, task.get_signature().parameters
     values = {name: named.get(name, each.default) for name, each in parameters.items()}
     for count in range(_MOST_COPIES + 1):
         for copies in combinations(values.items(), count):

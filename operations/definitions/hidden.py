@@ -102,7 +102,7 @@ class Filter:
             values = [*self._hidden_in(self._for_operators), *self._secrets]
         else:
             values = self.values
-        task = self._kind and self._kind.task
+        task = self._kind.task if self._kind else None
         named = (task.by_name(shown) if task else shown) if only else None
         others = named.items() if isinstance(named, dict) else ()
         shown = _pruned(shown, {id(v) for name, v in others if name not in only and _is_large(v)})

@@ -5,13 +5,11 @@ from contextlib import suppress
 from typing import Any
 
 from django.db import Error
-from django.db.models import Model
 
-from operations.definitions import drf, encoding, payload, registry, step_secrets
+from operations.definitions import encoding, payload, registry, step_secrets
 from operations.definitions.hidden import Filter
 from operations.definitions.kind import Kind
 from operations.definitions.records import UnknownField
-from operations.definitions.serializer_fields import shape_of, value_of
 from operations.definitions.signature import result_hint
 from operations.errors import BadPayload, BadResult, NotReady
 from operations.formats.stored_call import unpacked
@@ -44,8 +42,8 @@ def added_resource(kind: Kind, row: Any) -> str:
     The name is empty if the arguments don't fit, which the attempt reports when it loads them.
     """
     try:
-        data = kind.task.for_templates(row.payload) if kind.task else load(kind, row)
-        values = payload.template_values(kind, payload.Input(row.payload, "", "", data))
+        input = payload.Input(row.payload, "", "", kind.stored_input(row))
+        values = payload.template_values(kind, input)
         return kind.resource_of(id=row.id, owner=row.owner_id, payload=values)
     except Error, NotReady:
         raise
@@ -180,41 +178,15 @@ def invalidated_keys(kind: Kind, claim: Any) -> list[str]:
     if not kind.invalidates:
         return []
     keys = []
+    names = kind.field_names & {name for target in kind.invalidates for name in target.fields}
     for item in claim.items if kind.batch else [claim]:
-        values = _template_values(kind, item)
+        values = kind.with_own_fields(kind.arguments_named(names, item), item.id, item.owner_id)
         for target in kind.invalidates:
-            if not (kind.task or target.fields <= values.keys()):
-                continue  # the key needs an optional field that the call left out
             try:
-                if kind.task:
-                    keys += target.keys_for_task(values)
-                else:
-                    keys.append(target.key(values))
+                keys += kind.invalidated_by(target, values)
             except ValueError as error:
                 if (skipped := (target.entry, str(error))) not in claim.skipped_entries:
                     claim.skipped_entries.add(skipped)
                     fields = {"task": kind.name, "entry": target.entry, "reason": str(error)}
                     log.warning("invalidation_skipped", extra=fields)
     return keys
-
-
-def _template_values(kind: Kind, claim: Any) -> dict[str, Any]:
-    names = kind.field_names & {name for target in kind.invalidates for name in target.fields}
-    if kind.task:
-        given = kind.task.for_templates(claim.payload)
-        values = {name: given[name] for name in names & given.keys()}
-        return kind.with_own_fields(values, claim.id, claim.owner_id)
-    values = {}
-    for name in names:
-        if kind.signature and name in claim.payload:
-            value = claim.payload[name]
-        else:
-            field = shape_of(kind.serializer).fields[name]
-            value = value_of(field, claim.payload)
-            value = claim.row.payload.get(name, field.default) if value is drf.empty else value
-            if value is drf.empty:
-                continue
-        if isinstance(value, Model):  # if ``delete()`` has cleared the pk, use the stored one
-            value = claim.row.payload.get(name) if value.pk is None else value.pk
-        values[name] = value
-    return kind.with_own_fields(values, claim.id, claim.owner_id)

@@ -3,24 +3,15 @@
 An option that cannot work raises an error when its task or operation is declared.
 """
 
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from datetime import timedelta
-from difflib import get_close_matches
-from functools import partial
-from typing import Any, Literal, cast
+from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 
-from operations.definitions import dependency_limits, drf, option_types
-from operations.definitions.batch import BatchSignature
-from operations.definitions.compensation import compensation_of
-from operations.definitions.kind import Backoff, Handler, Kind, Precondition
-from operations.definitions.on_failure import on_failure_of
-from operations.definitions.option_checks import problems_with
-from operations.definitions.option_types import SharedOptions
-from operations.definitions.signature import Signature
-from operations.definitions.task import Task
+from operations.definitions import dependency_limits, option_types
+from operations.definitions.kind import Kind, TaskKind
 from operations.errors import UnknownKind
 from operations.observability import redaction
 from sekali import hidden_text
@@ -29,106 +20,24 @@ from sekali.conf import conf
 _kinds: dict[str, Kind] = {}
 
 
-class Options(SharedOptions, total=False):
-    """The options that :func:`operations.operation` describes."""
-
-    cron: str
-    every: timedelta | None
-    timezone: str
-    overlap: Literal["allow", "skip"]
-    autoretry_for: type[BaseException] | Sequence[type[BaseException]]
-    max_retries: int | None
-    retry_backoff: Backoff | Sequence[timedelta] | timedelta | None
-    retry_jitter: bool
-    soft_time_limit: float | timedelta | None
-    time_limit: float | timedelta | None
-    queue: str | None
-    aliases: Sequence[str]
-    payload_revision: int
-    incidental: Sequence[str]
-    precondition: Precondition | None
-    compensate: Handler | None
-    on_failure: Callable[..., Any] | None
-
-
-class AllOptions(Options, total=False):
-    """:class:`Options` plus the batch options, which change the decorated function's type."""
-
-    batch: int
-    batch_wait: float | timedelta
-
-
 class UnknownOption(ImproperlyConfigured, TypeError):
     """A misspelt option. This is also a ``TypeError``, like Python's error for such a keyword."""
 
 
-def register(
-    name: str,
-    handler: Callable[..., Any],
-    serializer: Any,
-    options: Options,
-    *,
-    again: bool = False,
-    task: Task | None = None,
-    **fields: Any,
-) -> Kind:
-    """Register a :class:`Kind`, and one more for each alias, compensation and ``on_failure``.
-
-    :param again: replace an existing task or operation of this name
-    :param fields: fields of :class:`Kind` that no option sets
-    :raises ImproperlyConfigured: an option cannot work
-    """
-    if unknown := options.keys() - AllOptions.__optional_keys__:
-        similar = get_close_matches(min(unknown), AllOptions.__optional_keys__, n=1)
-        raise UnknownOption(
-            f"Operation kind {name!r}: unexpected keyword argument {min(unknown)!r}."
-            + (f" Did you mean {similar[0]!r}?" if similar else "")
-        )
+@contextmanager
+def declaring(name: object) -> Iterator[None]:
+    """Report a ``TypeError`` in the block as a mistake in the options of this name."""
     try:
-        _check_schema(name, serializer)
-        schema = BatchSignature if options.get("batch") else Signature
-        signature: Signature | None = None
-        if not serializer:
-            signature = Signature(handler, task.members) if task else schema(handler)
-        kind = Kind(
-            name=name,
-            handler=handler,
-            task=task,
-            signature=signature,
-            serializer=cast("Any", serializer or None),
-            **{
-                "queue": name,
-                **_with_defaults(options),
-                **dependency_limits.inherited(options),
-                **fields,
-            },
-        )
+        yield
     except TypeError as error:
         raise ImproperlyConfigured(f"Operation kind {name!r}: {error}") from error
-    renamed = partial(replace, kind, alias_of=name, aliases=(), cron="", every=None, timezone="")
-    queue = options.get("queue") and kind.queue
-    for one in (kind, *(renamed(name=old, queue=queue or old) for old in kind.aliases)):
-        if one.on_failure is not None:
-            _add(on_failure_of(one, one.on_failure, _with_defaults({})), again)
-        _add(one, again)
-        if one.compensate is not None:
-            _add(compensation_of(one, one.compensate), again)
-    return kind
 
 
-def _check_schema(name: object, serializer: object) -> None:
-    if not isinstance(name, str):
-        raise TypeError("the name must be a string.")
-    if serializer and not (
-        isinstance(serializer, type) and issubclass(serializer, drf.serializers.Serializer)
-    ):
-        raise TypeError(
-            "serializer takes a subclass of DRF's Serializer, and not an instance or another "
-            "class. For a dataclass or a pydantic model, annotate a parameter with it."
-        )
+def fields_from(options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields of a :class:`Kind` that these options set, or whose default they decide.
 
-
-def _with_defaults(options: Options) -> dict[str, Any]:
+    :raises TypeError: an option has the wrong type
+    """
     given = {
         option: option_types.read(option, value)
         for option, value in options.items()
@@ -139,16 +48,26 @@ def _with_defaults(options: Options) -> dict[str, Any]:
     given["retries_bugs"] = "max_retries" in given
     given.setdefault("max_retries", 4 if isinstance(backoff, int | float) else len(backoff))
     given.setdefault("key_retention", timedelta(seconds=conf.SEKALI_KEY_RETENTION))
-    # If only one time limit is given, adjust the other, so that the soft limit stays below the hard
-    # one.
-    soft, hard = conf.SEKALI_SOFT_TIME_LIMIT, conf.SEKALI_TIME_LIMIT
-    margin = hard - soft
-    if "time_limit" in given:
-        hard = given["time_limit"]
-        soft = max(soft, hard - margin) if hard > soft else hard * 0.8
-    elif given.get("soft_time_limit", 0) >= hard:
-        hard = given["soft_time_limit"] + margin
-    return {"soft_time_limit": soft, "time_limit": hard, **given}
+    return given | dependency_limits.inherited(options)
+
+
+def add(kind: Kind, problems: Iterator[str], *, again: bool) -> None:
+    """Register a :class:`Kind`.
+
+    :param problems: why its options cannot work
+    :param again: replace an existing task or operation of this name
+    :raises ImproperlyConfigured: there is a problem
+    """
+    problem = next(problems, None)
+    if kind.name in _kinds and not again:
+        problem = "is declared twice."
+    if problem:
+        raise ImproperlyConfigured(f"Operation kind {kind.name!r}: {problem}")
+    _kinds[kind.name] = kind
+    redaction.never_hide(kind.name)
+    hidden_text.declare(kind.resource)
+    for target in kind.invalidates:
+        target.declared_by(kind.name)
 
 
 def get(name: str) -> Kind:
@@ -170,6 +89,11 @@ def find(name: str) -> Kind | None:
 def kinds() -> Iterator[Kind]:
     """Return all tasks and operations, in the order of their declaration."""
     return iter(tuple(_kinds.values()))
+
+
+def task_kinds() -> list[TaskKind]:
+    """Return the Celery tasks."""
+    return [kind.task for kind in kinds() if kind.task]
 
 
 def pulled_kinds() -> list[Kind]:
@@ -206,16 +130,3 @@ def limited_by(dependency: str) -> list[Kind]:
 def queues() -> list[str]:
     """Return the queues that ``sekali_worker`` serves, each once."""
     return list(dict.fromkeys(kind.queue for kind in pulled_kinds()))
-
-
-def _add(kind: Kind, again: bool) -> None:
-    problem = next(problems_with(kind), None)
-    if kind.name in _kinds and not again:
-        problem = "is declared twice."
-    if problem:
-        raise ImproperlyConfigured(f"Operation kind {kind.name!r}: {problem}")
-    _kinds[kind.name] = kind
-    redaction.never_hide(kind.name)
-    hidden_text.declare(kind.resource)
-    for target in kind.invalidates:
-        target.declared_by(kind.name)

@@ -7,8 +7,8 @@ from itertools import count
 
 from django.db import Error, connection
 
-from operations.calling.enqueueing import Enqueuer
 from operations.definitions import registry
+from operations.engine.enqueueing import Enqueuer
 from operations.store.database import execute, fetch_all
 
 TICK = "scripted.tick"

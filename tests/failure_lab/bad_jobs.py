@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from django.db import Error, connection
 
-from operations.calling.enqueueing import Enqueuer
 from operations.definitions import registry
+from operations.engine.enqueueing import Enqueuer
 from tests.lab.waiting import wait_until
 
 #: What the threads of each process share.

@@ -10,9 +10,10 @@ import pytest
 from django.db import OperationalError
 
 from operations import operation, testing
-from operations.calling import enqueueing, schedules
+from operations.calling import schedules
 from operations.calling.schedules import declared, ticks
 from operations.definitions import registry
+from operations.engine import enqueueing
 from operations.models import Operation, Schedule
 from operations.store.accepting import acceptance
 from operations.store.database import execute

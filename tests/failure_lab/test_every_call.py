@@ -14,9 +14,9 @@ from django.db.models.functions import Now
 from pytest_django import Settings
 
 from operations.calling.submission import submit
-from operations.definitions.compensation import COMPENSATION_SUFFIX
 from operations.engine.broker import get_broker
 from operations.formats.choices import RunAction
+from operations.formats.names import COMPENSATION_SUFFIX
 from operations.models import Operation, ReplayRun, Step
 from operations.observability import crashpoints
 from operations.operators.bulk_actions import runs

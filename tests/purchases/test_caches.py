@@ -9,7 +9,7 @@ import pytest
 from django.contrib.auth.models import User
 
 from inventory.caches import INVENTORY, PRODUCT
-from operations.definitions.compensation import COMPENSATION_SUFFIX
+from operations.formats.names import COMPENSATION_SUFFIX
 from operations.http import tokens
 from purchases.caches import PURCHASE
 from tests.lab.processes import Stack

@@ -14,7 +14,7 @@ from uuid_utils.compat import uuid7
 
 from inventory.models import OwnedItem, Product
 from operations.calling.submission import submit
-from operations.definitions.compensation import COMPENSATION_SUFFIX
+from operations.formats.names import COMPENSATION_SUFFIX
 from operations.models import Attempt, IdempotencyRecord, KindControl, Operation
 from purchases import gateway
 from purchases.lost_purchases import accepted_at

@@ -44,7 +44,7 @@ _in_progress: set[uuid.UUID] = set()
 
 def report_due() -> None:
     """Report the successes that are due, and give up those that have expired."""
-    kinds = [kind.name for kind in registry.kinds() if kind.task]
+    kinds = [kind.name for kind in registry.task_kinds()]
     # Only a ``celery worker`` may unpickle, so any other dispatcher skips pickled calls.
     due = unreported.find_due(kinds, may_unpickle=bool(running.workers)) if kinds else []
     if expired := [row["id"] for row in due if row["has_expired"]]:

@@ -23,7 +23,7 @@ from django.db.models import Q, QuerySet
 
 from operations.definitions import Kind, registry
 from operations.definitions.hidden import Filter
-from operations.definitions.task import Task
+from operations.definitions.kind import TaskKind
 from operations.definitions.value_reader import FROM_TEXT, Ambiguous, Reader
 from operations.definitions.value_text import loaded, parsed, plain, printed, straightened
 from operations.models import Operation
@@ -51,7 +51,7 @@ def has_parameter(kind: Kind, name: str) -> bool:
         return name in kind.field_names
     if kind_names.is_built_in(kind.name):  # Celery's own tasks have no searchable arguments
         return False
-    declared = kind.task.signature().parameters
+    declared = kind.task.get_signature().parameters
     return name in declared or any(each.kind == each.VAR_KEYWORD for each in declared.values())
 
 
@@ -178,10 +178,10 @@ def _misspelling(reader: Reader, text: str) -> forms.ValidationError | None:
 
 
 @lru_cache(maxsize=1024)
-def _reader(task: Task | None, signature: Any, name: str) -> Reader:
+def _reader(task: TaskKind | None, signature: Any, name: str) -> Reader:
     """Return an argument's :class:`Reader`, given ``kind.task`` and ``kind.signature``."""
     if task:
-        return Reader.of(task.signature().parameters.get(name))
+        return Reader.of(task.get_signature().parameters.get(name))
     annotation = signature and signature.annotations.get(name)
     return Reader(annotation.hint if annotation else Any)
 

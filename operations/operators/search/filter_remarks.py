@@ -114,7 +114,7 @@ def _left_out(kind: Kind, name: str) -> Q | None:
     """Return a condition for calls that omit an argument, or None if a task has no such default."""
     if kind.task is None:
         return Q(kind=kind.name) & ~Q(payload__has_key=name)
-    declared = kind.task.signature().parameters
+    declared = kind.task.get_signature().parameters
     if name not in declared or declared[name].default is inspect.Parameter.empty:
         return None
     # Require delivery_info, to skip calls whose arguments have been erased.

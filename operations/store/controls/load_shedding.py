@@ -15,7 +15,7 @@ rejected, so their calls are not even read.
 
 import time
 
-from operations.definitions import Kind, registry
+from operations.definitions import registry
 from operations.observability import logs
 from operations.store.accepting.acceptance import SHORTEST_WAIT
 from operations.store.controls import backlog
@@ -136,7 +136,7 @@ class LoadShedding:
             **_limits(),
             # Calls of these are never rejected. They include compensations, which no client
             # submits.
-            "critical": [kind.name for kind in kinds if _is_never_shed(kind)],
+            "critical": [kind.name for kind in kinds if not kind.can_be_shed],
             "shortest": SHORTEST_WAIT,
             "longest": LONGEST_WAIT,
             "per_second": OPERATIONS_PER_SECOND,
@@ -157,10 +157,5 @@ class LoadShedding:
 
 def _limits() -> dict[str, object]:
     """Return the parameters of ``_MAY_CHANGE``."""
-    counted = array(kind.name for kind in registry.kinds() if not kind.task)
+    counted = array(kind.name for kind in registry.pulled_kinds())
     return {"counted": counted, "depth": conf.SEKALI_SHED_DEPTH, "age": conf.SEKALI_SHED_AGE}
-
-
-def _is_never_shed(kind: Kind) -> bool:
-    # Celery tasks are never shed, because callers of ``delay()`` expect no rejection.
-    return kind.critical or bool(kind.compensates or kind.task)

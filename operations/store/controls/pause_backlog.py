@@ -48,7 +48,7 @@ def kinds_waiting_for(controls: Collection[str]) -> dict[str, set[str]]:
     """
     kinds = list(map_calls.KINDS) if any(celery_kinds.is_task(name) for name in controls) else []
     if any(name.startswith(QUEUE_CONTROL) for name in controls):
-        kinds += [kind.name for kind in registry.kinds() if kind.task]
+        kinds += [kind.name for kind in registry.task_kinds()]
         kinds += worker_tasks.kinds()
     found = defaultdict(set)
     for row in fetch_all(_WAITING, {"kinds": array(kinds)}) if kinds else ():

@@ -5,8 +5,8 @@ import uuid
 from datetime import timedelta
 
 from operations import Handle, Refused, operation
-from operations.calling.enqueueing import Enqueuer
 from operations.definitions import registry
+from operations.engine.enqueueing import Enqueuer
 from operations.models import Operation
 from operations.store.database import execute, fetch_all
 from tests.failure_lab.bad_jobs import CULPRIT

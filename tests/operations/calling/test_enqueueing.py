@@ -29,8 +29,8 @@ from operations import (
     Refused,
     operation,
 )
-from operations.calling import enqueueing
 from operations.definitions import invocation
+from operations.engine import enqueueing
 from operations.formats.choices import State
 from operations.models import DeadLetter, IdempotencyRecord, KindControl, Operation
 from operations.store.claiming import claims

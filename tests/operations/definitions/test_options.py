@@ -7,8 +7,8 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 
 from operations import operation, testing
-from operations.definitions import registry
 from operations.definitions.rate import parse_rate
+from operations.engine.definitions.registration import Options
 from operations.operators.diagnostics import checks
 from tests.operations.definitions.declared import Input, declare
 from tests.operations.running.attempts.running import row
@@ -21,7 +21,7 @@ ODD = [
 ]
 
 
-@pytest.mark.parametrize("option", sorted(registry.Options.__optional_keys__ | {"serializer"}))
+@pytest.mark.parametrize("option", sorted(Options.__optional_keys__ | {"serializer"}))
 def test_a_value_is_accepted_or_its_option_is_named(option):
     for n, value in enumerate([*ODD, Input(), Input(many=True), pydantic.BaseModel]):
         message = option

@@ -26,7 +26,7 @@ def task_of(app, **options):
 @pytest.mark.parametrize("atomic", [False, True])
 def test_a_kind_gives_true_answers_about_its_task(app_with_db, atomic):
     kind = declaration.kind_of(task_of(app_with_db, sekali={"atomic": atomic}))
-    assert kind.task.signature() == inspect.signature(ship)
+    assert kind.task.get_signature() == inspect.signature(ship)
     assert (kind.atomic, kind.handler_in_transaction) == (atomic, False)
     assert kind.time_limit == kind.soft_time_limit == math.inf
 

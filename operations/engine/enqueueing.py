@@ -289,5 +289,5 @@ def insert_many(
                 checked = list(rows(batch))
             acceptance.accept_many(checked, parent_step=parent_step, **shared.columns())
     if ids and parent_step is None:
-        shared.introduce(uuid.UUID(bytes=bytes(ids[:16])))
+        shared.kind.introduce(uuid.UUID(bytes=bytes(ids[:16])))
     return Handles(bytes(ids))

@@ -1,12 +1,12 @@
 """Builds the operation that runs ``compensate=``, to undo the effects of a discarded call."""
 
-from operations.definitions.kind import Handler, Kind
+from operations.definitions.kind import Handler
+from operations.engine.definitions.kind import OperationKind
+from operations.formats.names import COMPENSATION_SUFFIX
 
-COMPENSATION_SUFFIX = ".compensate"
 
-
-def compensation_of(kind: Kind, compensate: Handler) -> Kind:
-    """Return a :class:`Kind` that runs ``compensate``, with the limits and retries of ``kind``.
+def compensation_of(kind: OperationKind, compensate: Handler) -> OperationKind:
+    """Return the operation that runs ``compensate``, with the limits and retries of ``kind``.
 
     It declares no resource, because a discard gives the compensation the dead call's resource.
     """
