@@ -133,6 +133,7 @@ class QueueState(NamedTuple):
     is_ordered: bool = False
     #: Maps a message's priority to a rank. The queue delivers messages of a higher rank first.
     precedence: Callable[[int], int] = lambda _: 0
+    is_missing: bool = False
 
     @property
     def is_empty(self) -> bool:
@@ -156,7 +157,7 @@ def state_of(
             found = channel.queue_declare(queue, passive=driver != "redis")
     except Exception as error:
         if "NOT_FOUND" in str(error) or refusals.is_permanent(error):
-            return QueueState(0)
+            return QueueState(0, is_missing=True)
         raise
     state = QueueState(found.message_count, is_ordered=driver in ("redis", "amqp"))
     if driver == "redis":

@@ -82,7 +82,8 @@ def test_another_name_and_cancelling_do_not_make_a_copy_harmless(copy):
     start_staging(copy)
     wait_until(lambda: {"remind 2", "bill"} <= set(copy.effects()))
     assert "refund" not in copy.effects()  # the compensation belongs to production
-    copy.sekali_worker(SEKALI_DEPLOYMENT="")
+    del copy.env["SEKALI_DEPLOYMENT"]
+    copy.sekali_worker()
     wait_until(lambda: "refund" in copy.effects())
 
 
