@@ -1,9 +1,15 @@
 """The threads of a real worker's main process. ``tests/model`` has the rules that they follow."""
 
+from types import SimpleNamespace
+from unittest import mock
+
 import pytest
 from django.db import transaction
+from kombu.utils.limits import TokenBucket
 
+from operations.celery.main.upkeep import Upkeep
 from operations.models import Heartbeat, Operation
+from operations.store.waiting import delivery
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow
@@ -20,3 +26,18 @@ def test_it_renews_claims_and_stores_the_endings_that_a_child_could_not(site):
             site.notes.add(result.id, "go")
             wait_until(lambda: "attempt_not_settled" in worker.output())
         wait_until(Operation.objects.filter(state="done", attempts=1).exists)
+
+
+@pytest.mark.parametrize("is_draining", [True, False])
+def test_it_holds_the_messages_in_a_rate_limits_old_bucket_while_that_drains(is_draining):
+    buckets = {"geocode": TokenBucket(1), "mail": None}
+    buckets["geocode"].add((SimpleNamespace(ticket=mock.Mock(id="waiting")), 1))
+    timer = [buckets["geocode"]]
+    upkeep = Upkeep(SimpleNamespace(consumer=SimpleNamespace(task_buckets=buckets)))
+    upkeep._hold_messages()
+    buckets["geocode"] = TokenBucket(1)  # as after a change of any task's limit
+    if not is_draining:
+        timer.clear()
+    with mock.patch.object(delivery, "hold") as hold:
+        upkeep._hold_messages()
+    assert hold.call_args_list == [mock.call(["waiting"])] * is_draining
