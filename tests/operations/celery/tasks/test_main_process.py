@@ -4,6 +4,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 import pytest
+from celery.worker import control, state
 from django.db import transaction
 from kombu.utils.limits import TokenBucket
 
@@ -11,6 +12,7 @@ from operations.celery.main.upkeep import Upkeep
 from operations.models import Heartbeat, Operation
 from operations.store.waiting import delivery
 from tests.lab.waiting import wait_until
+from tests.operations.celery.tasks import declare
 
 pytestmark = pytest.mark.slow
 
@@ -41,3 +43,11 @@ def test_it_holds_the_messages_in_a_rate_limits_old_bucket_while_that_drains(is_
     with mock.patch.object(delivery, "hold") as hold:
         upkeep._hold_messages()
     assert hold.call_args_list == [mock.call(["waiting"])] * is_draining
+
+
+def test_a_revocation_reads_no_row_in_the_event_loop(durable_app, db, django_assert_num_queries):
+    """A locked table would freeze the worker."""
+    id = declare(durable_app, lambda: None).delay().id
+    with mock.patch.object(state, "revoked", set()), django_assert_num_queries(0):
+        control.revoke(SimpleNamespace(app=durable_app), id)
+        assert state.revoked == {id}
