@@ -15,6 +15,7 @@ def find_task(
     options.pop(missing.MARK, None)
     if why := groups.once(left_out.why_without_store, app):
         return task, why
+    left_out.has_stored = True
     task = task or discovery.find(app, name)
     if task is None and is_marked:
         task = missing.placeholder(app, name)
