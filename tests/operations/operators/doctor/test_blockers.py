@@ -171,10 +171,18 @@ def test_exhausted_connections_are_not_blamed_on_the_url():
     assert "URL" in failure("database", OperationalError("Connection refused")).action
 
 
-@pytest.mark.parametrize(("limit", "disputed"), [(10, []), (50, ["digest"])])
-def test_two_beats_that_disagree_about_an_entry_are_named(durable_app, limit, disputed):
-    for name, value in ("old", 10), ("new", limit):
-        entry = {"task": "shop.mail", "schedule": 60, "kwargs": {"limit": value}}
+@pytest.mark.parametrize(
+    ("change", "disputed"),
+    [
+        ({}, []),
+        ({"kwargs": {"limit": 50}}, ["digest"]),
+        ({"options": {"expires": 60, "priority": 3, "time_limit": 9, "soft_time_limit": 8}}, []),
+        ({"options": {"headers": {"tenant": "acme"}}}, ["digest"]),
+    ],
+)
+def test_two_beats_that_disagree_about_an_entry_are_named(durable_app, change, disputed):
+    for name, more in ("old", {}), ("new", change):
+        entry = {"task": "shop.mail", "schedule": 60, "kwargs": {"limit": 10}, **more}
         durable_app.conf.beat_schedule = {"digest": entry}
         presence = Presence(Node.Role.BEAT, name)
         presence.renew()

@@ -2,6 +2,7 @@
 
 import json
 import random
+from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
 from tempfile import TemporaryDirectory
 from textwrap import dedent
@@ -80,13 +81,42 @@ def test_the_second_beat_records_the_call_of_the_first(app):
         {"args": ["other"]},
         {"args": [beat.BeatLazyFunc(str, "other")]},
         {"options": {"queue": "other"}},
-        {"options": {"priority": 3}},
+        {"options": {"scope": "other"}},
         {"options": {"headers": {"tenant": "other"}}},
     ],
 )
 def test_entries_of_one_name_join_only_if_their_calls_agree(app, difference):
     for more in ({}, difference, {}):
         start_beat(app, YEARLY, YEAR, **more)
+    assert Operation.objects.count() == 2
+
+
+TUNED = [{"expires": 3600}, {"priority": 3}, {"time_limit": 60, "soft_time_limit": 50}]
+
+
+@pytest.mark.parametrize("options", [*([{}, each] for each in TUNED), [*TUNED, {}]])
+def test_entries_that_differ_only_in_how_their_call_runs_make_one(app, options):
+    for each in options:
+        start_beat(app, YEARLY, YEAR, options=dict(each))
+    assert Operation.objects.count() == 1
+
+
+@pytest.mark.parametrize("options", [{}, *TUNED])
+@pytest.mark.parametrize("old_is_first", [True, False])
+def test_a_beat_that_agrees_with_nobody_repeats_no_tick_of_the_same_entry(
+    app, options, old_is_first
+):
+    """So it is with a beat of 0.18.0, and with one that cannot reach the database."""
+    alone = mock.patch.object(process.Diary, "_agree", lambda _self, _entry, _tick, _app, *own: own)
+    for is_old in (old_is_first, not old_is_first):
+        with alone if is_old else nullcontext():
+            start_beat(app, YEARLY, YEAR, options=dict(options))
+    assert Operation.objects.count() == 1
+
+
+def test_a_tick_does_not_take_the_keys_of_the_one_before(app):
+    for period in (YEAR, 2 * YEAR):
+        start_beat(app, period, 3 * YEAR, options={"expires": period.days})
     assert Operation.objects.count() == 2
 
 
