@@ -133,12 +133,12 @@ def test_each_owner_and_kind_has_its_own_keys(api: Client) -> None:
     assert len({answer.json()["id"] for answer in (first, second, third)}) == 3
 
 
-def test_all_tokens_of_a_user_share_the_keys(api: Client) -> None:
+def test_all_tokens_of_a_user_share_her_long_keys(api: Client) -> None:
     """So a client that replaces its token repeats no effect."""
-    first = api.post(key="k")
+    first = api.post(key="k" * 32)
     username = api_username(api)
     with new_client(api.url, username) as same:
-        again = same.post(key="k")
+        again = same.post(key="k" * 32)
         assert again.json()["id"] == first.json()["id"]
         assert again.headers["Idempotent-Replayed"] == "true"
 
