@@ -98,8 +98,9 @@ def test_a_token_is_invalid_once_revoked_or_expired_or_its_user_inactive(api: Cl
 def test_several_tokens_of_a_user_work_side_by_side(api: Client) -> None:
     user = get_user_model().objects.get(pk=api.user)
     second = tokens.issue(user, "second", timedelta(hours=1))
-    first_id = api.post(key="k").json()["id"]
-    assert api.post(key="k", headers={"Authorization": f"Bearer {second}"}).json()["id"] == first_id
+    key = "k" * 32
+    first_id = api.post(key=key).json()["id"]
+    assert api.post(key=key, headers={"Authorization": f"Bearer {second}"}).json()["id"] == first_id
 
 
 @pytest.mark.quick
