@@ -7,7 +7,7 @@ from django.db import models
 from sekali import tenants
 
 
-class UserField(models.ForeignKey):  # type: ignore[type-arg]
+class UserField(models.ForeignKey):
     """Applies ``on_delete`` only to the rows of the user who is deleted.
 
     If each tenant has its own table of users, the same id in another tenant is another person. The
