@@ -8,15 +8,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from operations.definitions import Kind, invocation
-from operations.errors import BadPayload, BadResult, DependencyError, NotReady
-from operations.observability import logs
+from operations.errors import BadPayload, BadResult, NotReady
 from operations.running.attempts.claim import Claim
-from operations.running.attempts.endings import AnyEnding
 from operations.running.attempts.session import Session
 from operations.store.claiming.claimed_row import ClaimedRow
-from operations.store.ending.ending_types import Dead, Defer, Done, Retry, Split
-
-log = logs.get_logger(__name__)
+from operations.store.ending.ending_types import Done
 
 
 def claim_for(row: ClaimedRow, kind: Kind, session: Session) -> Claim:
@@ -64,19 +60,3 @@ class BatchClaim(Claim):
             )
         first, *others = (Done(*invocation.store_result(each)) for each in results)
         return replace(first, others=others)
-
-
-def split_or(ending: AnyEnding, claim: Claim, error: BaseException) -> AnyEnding:
-    """Return ``Split`` if one item of a batch may have caused the error, or else ``ending``.
-
-    A batch is retried whole while a dependency fails, so that an outage causes no extra requests.
-    But one item may make a service fail too, so an item becomes dead only after failing alone.
-    """
-    is_outage = isinstance(error, DependencyError)
-    if not claim.row.others or isinstance(ending, (Defer, Retry) if is_outage else Defer):
-        return ending
-    why = f"A batch of {len(claim.row.items)} has raised {type(error).__name__}, and is split."
-    # Log the traceback now. If all items later succeed alone, nothing else shows this error.
-    unexpected = error if isinstance(ending, Retry | Dead) else None
-    log.warning("batch_split", exc_info=unexpected, extra={"task": claim.kind.name, "reason": why})
-    return Split(error.retry_after if isinstance(error, DependencyError) else 0, why, began=True)

@@ -6,7 +6,7 @@ from contextlib import suppress
 from django.db import InternalError
 
 from operations.observability.stored_text import storable
-from operations.running.attempts.session import Session
+from operations.running.attempts.plain_session import PlainSession
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.running import steps
 
@@ -23,7 +23,7 @@ class Reporter:
     The heartbeat writes outside the handler's transaction, so others see the progress at once.
     """
 
-    def __init__(self, row: ClaimedRow, session: Session) -> None:
+    def __init__(self, row: ClaimedRow, session: PlainSession) -> None:
         self._row, self._session = row, session
         self._latest: _Whole | None = None
         self._stored: _Whole | None = None

@@ -1,0 +1,136 @@
+"""The database connection of a task's attempt, on which Sekali sets and resets nothing.
+
+An operation's ``Session`` extends this class. It resets its connection between attempts, and
+enforces the soft time limit, which for a task is Celery's job.
+"""
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from types import SimpleNamespace
+from typing import Any
+
+import psycopg
+from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from psycopg.pq import TransactionStatus
+
+from locks.transactions import commit_hooks
+from operations.store.database import deadline
+
+_NO_TIMER = SimpleNamespace(elapsed=0.0)
+
+
+@contextmanager
+def wrapping_queries(db: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """Like ``db.execute_wrapper()``, which would remove a wrapper that the block adds instead."""
+    db.execute_wrappers.append(wrapper)
+    try:
+        yield
+    finally:
+        if wrapper in db.execute_wrappers:
+            db.execute_wrappers.remove(wrapper)
+
+
+class PlainSession:
+    """The default connection as one attempt uses it."""
+
+    #: The error that the handler got when it tried to continue after losing a connection with
+    #: settings or locks. The error ends the attempt, even if the handler catches it.
+    refusal: Exception | None = None
+
+    def __init__(self) -> None:
+        # Not ``django.db.connection``, which is a different connection in the heartbeat's thread.
+        self.db: Any = connections[DEFAULT_DB_ALIAS]
+
+    @property
+    def in_transaction(self) -> bool:
+        return bool(self.db.in_atomic_block)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether another statement would have to wait, as during a ``COPY`` or a stream."""
+        status = self._status()
+        if status is None:
+            return False
+        return status == TransactionStatus.ACTIVE or bool(self.db.connection.lock.locked())
+
+    @property
+    def rollback_requested(self) -> bool:
+        return bool(self.db.needs_rollback)
+
+    @property
+    def may_commit_early(self) -> bool:
+        """Whether the COMMIT may be sent with the last statement, instead of by ``atomic()``."""
+        is_plain = getattr(self.db.commit, "__func__", None) is BaseDatabaseWrapper.commit
+        hooks = (hook for _, hook, _ in commit_hooks(self.db))
+        is_awaited = any(hasattr(hook, "needs_djangos_commit") for hook in hooks)
+        return is_plain and not (is_awaited or self.db.savepoint_ids)
+
+    def transaction(self, _step: str, /) -> AbstractContextManager[None]:
+        return transaction.atomic()
+
+    def before_commit(self, step: str) -> None:
+        """Do nothing. ``operations.testing`` overrides this method to simulate a crash."""
+
+    def on_commit(self, function: Callable[[], None]) -> None:
+        """Like ``transaction.on_commit``, but a test's own transaction does not count."""
+        if self.in_transaction:
+            transaction.on_commit(function)
+        else:
+            function()
+
+    def execute(self, sql: str, parameters: Any = None) -> psycopg.Cursor[Any]:
+        """Run a statement, bypassing Django's wrappers. This also works in an ``async`` handler."""
+        with self.db.wrap_database_errors, deadline.unless_busy():
+            return psycopg.ClientCursor(self._raw()).execute(sql, parameters)
+
+    def _raw(self) -> psycopg.Connection[Any]:
+        if self.db.connection is None:
+            self.db.ensure_connection()
+        raw: psycopg.Connection[Any] = self.db.connection
+        return raw
+
+    def _status(self) -> int | None:
+        raw = self.db.connection
+        return None if raw is None else int(raw.pgconn.transaction_status)
+
+    # The connection's state is the project's own, so Sekali neither guards nor restores it.
+
+    @property
+    def ends_with_commit(self) -> bool:
+        return False
+
+    @property
+    def is_replaceable(self) -> bool:
+        return True
+
+    def middleware_entered(self) -> None: ...
+
+    def check_state(self) -> None: ...
+
+    def keep_alive(self) -> None: ...
+
+    def before_fence(self, *, is_last: bool) -> None: ...
+
+    def reconnecting(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    def resetting_behind_commit(self) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    # Sekali enforces no time limit, so it has none to postpone.
+
+    @staticmethod
+    def timer() -> Any:
+        return _NO_TIMER
+
+    @staticmethod
+    def postponing_limit() -> AbstractContextManager[Callable[[], AbstractContextManager[None]]]:
+        return nullcontext(nullcontext)
+
+    @staticmethod
+    def cancelling_at_limit(_cancel: Callable[[], object], /) -> AbstractContextManager[None]:
+        return nullcontext()
+
+    @staticmethod
+    def raise_if_expired() -> None: ...
