@@ -1,5 +1,6 @@
 import pytest
 
+from locks.leases.backends.selection import backend_for
 from operations.celery import make_durable
 from tests.contract.jobs import Operations, Tasks, act_as_child
 from tests.contract.project import RedeployableProject
@@ -23,6 +24,13 @@ def jobs(request, database, broker, locks, cache_server, monkeypatch):
         make_durable(app, rerun_lost=True)  # as operations do
         return Tasks(app)
     return Operations()
+
+
+@pytest.fixture(params=["valkey", "postgres"])
+def lease_backend(request, settings):
+    """The test runs once with each backend of leases. Returns the backend's class."""
+    settings.SEKALI_LOCKS_BACKEND = request.param
+    return type(backend_for(None))
 
 
 @pytest.fixture

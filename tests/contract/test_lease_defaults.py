@@ -12,7 +12,6 @@ from django.utils import timezone
 
 from locks import Lease, LeaseError, LeaseHeld, LeaseUnavailable, leased, release
 from locks.leases.backends.interface import Refused
-from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import Handle, current_claim
 from operations.models import Operation
 from operations.store.ending import rescue
@@ -28,7 +27,7 @@ from tests.operations.running.attempts.conftest import as_worker  # noqa: F401
 
 __all__ = ["before_commit"]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("lease_backend")]
 
 
 def declare(jobs, if_held=None, retrying=(), **options):
@@ -103,8 +102,8 @@ def test_which_calls_wait(jobs, options, waits):
 
 @feature(HELD)
 @pytest.mark.parametrize("if_held", [None, "skip", "raise"])
-def test_a_call_waits_for_the_lease_server(jobs, monkeypatch, if_held):
-    monkeypatch.setattr(ValkeyBackend, "acquire", unavailable)
+def test_a_call_waits_for_the_lease_server(jobs, monkeypatch, lease_backend, if_held):
+    monkeypatch.setattr(lease_backend, "acquire", unavailable)
     assert is_waiting(jobs.attempt(jobs.call(declare(jobs, if_held)))) == (if_held != "raise")
 
 
@@ -149,7 +148,7 @@ def test_a_call_looks_for_its_own_old_lease_every_30_seconds(jobs, monkeypatch):
 
 
 @feature(WAITS)
-def test_looking_for_its_own_old_lease_repeats_no_work(jobs, monkeypatch):
+def test_looking_for_its_own_old_lease_repeats_no_work(jobs, monkeypatch, lease_backend):
     mails = []
 
     @jobs.declare(atomic=False)
@@ -165,7 +164,7 @@ def test_looking_for_its_own_old_lease_repeats_no_work(jobs, monkeypatch):
     for deferrals in 1, 2, 3, 4:
         with monkeypatch.context() as outage:
             if deferrals == 3:
-                outage.setattr(ValkeyBackend, "acquire", unavailable)
+                outage.setattr(lease_backend, "acquire", unavailable)
             row = jobs.attempt(row)
         assert (row.deferrals, is_due_soon(row), len(mails)) == (deferrals, True, 2)
         jobs.skip_wait()
@@ -174,9 +173,10 @@ def test_looking_for_its_own_old_lease_repeats_no_work(jobs, monkeypatch):
 
 
 @feature(WAITS)
-def test_its_old_lease_in_postgresql_needs_no_redis(jobs, monkeypatch):
+@pytest.mark.parametrize("lease_backend", ["valkey"], indirect=True)
+def test_its_old_lease_in_postgresql_needs_no_redis(jobs, monkeypatch, lease_backend):
     owners = []
-    monkeypatch.setattr(ValkeyBackend, "acquire", unavailable)
+    monkeypatch.setattr(lease_backend, "acquire", unavailable)
 
     @jobs.declare(atomic=False)
     def build():
@@ -321,17 +321,17 @@ def test_a_helpers_lease_covers_the_commit(jobs, request, take, in_step):
 @feature(COVERS)
 @pytest.mark.timeout(PATIENCE)
 def test_a_coroutine_gets_a_lease_whose_holder_it_did_not_know_when_it_began_to_wait(
-    jobs, monkeypatch
+    jobs, monkeypatch, lease_backend
 ):
-    waits, acquire, wait = threading.Event(), ValkeyBackend.acquire, ValkeyBackend.wait
+    waits, acquire, wait = threading.Event(), lease_backend.acquire, lease_backend.wait
 
     def grant_late(*args, **options):
         answer = acquire(*args, **options)
         assert isinstance(answer, Refused) or waits.wait(PATIENCE)
         return answer
 
-    monkeypatch.setattr(ValkeyBackend, "acquire", grant_late)
-    monkeypatch.setattr(ValkeyBackend, "wait", lambda *args: waits.set() or wait(*args))
+    monkeypatch.setattr(lease_backend, "acquire", grant_late)
+    monkeypatch.setattr(lease_backend, "wait", lambda *args: waits.set() or wait(*args))
 
     @jobs.declare(atomic=True)
     def work():

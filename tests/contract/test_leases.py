@@ -17,7 +17,7 @@ from tests.locks.leases.holding import take_away, without_until_commit
 
 __all__ = ["before_commit"]
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("lease_backend")]
 
 
 @pytest.mark.quick
@@ -141,12 +141,9 @@ def test_code_after_the_function_shares_its_lease(jobs, before_commit):
 
 
 @feature(WAITS)
-@pytest.mark.parametrize("backend", ["valkey", "postgres"])
 @pytest.mark.parametrize("as_block", [False, True])
-def test_a_call_waits_for_its_old_lease_and_another_call_does_not(
-    jobs, monkeypatch, backend, as_block
-):
-    options, runs = {"ttl": 600, "backend": backend}, []
+def test_a_call_waits_for_its_old_lease_and_another_call_does_not(jobs, monkeypatch, as_block):
+    options, runs = {"ttl": 600}, []
 
     def build():
         with Lease("a", **options) if as_block else nullcontext():
@@ -167,7 +164,7 @@ def test_a_call_waits_for_its_old_lease_and_another_call_does_not(
     assert other.history.get().error_type == "LeaseHeld"
     cancellation.cancel_for_operator([other.id])
 
-    release("a", held_leases(backend)[0].owner, backend=backend)
+    release("a", held_leases()[0].owner)
     jobs.skip_wait()
     jobs.work()
     assert (fresh(row).state, len(runs)) == ("done", 2)

@@ -11,7 +11,6 @@ from django.db.models.functions import Now
 
 from locks import Lease, LeaseHeld, LeaseLost, leased
 from locks.leases.backends.interface import Deadlock
-from locks.leases.backends.valkey.backend import ValkeyBackend
 from operations import current_claim
 from operations.models import Operation
 from operations.running.attempts.heartbeat import Heartbeat
@@ -32,7 +31,7 @@ from tests.operations.admin.call_pages import LIST
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.http.idempotency.site import elsewhere
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("lease_backend")]
 
 __all__ = ["chief", "pass_time", "staff"]
 
@@ -64,8 +63,8 @@ def waits(monkeypatch):
 
 @pytest.mark.quick
 @feature(HELD)
-def test_a_helper_waits(jobs, monkeypatch):
-    monkeypatch.setattr(ValkeyBackend, "wait", lambda *_: take_away())
+def test_a_helper_waits(jobs, monkeypatch, lease_backend):
+    monkeypatch.setattr(lease_backend, "wait", lambda *_: take_away())
 
     @jobs.declare(atomic=True)
     def work():
@@ -123,7 +122,7 @@ def test_a_debounced_call_waits_and_keeps_merging(jobs, by):
     assert (finish(jobs, row).state, ran) == ("done", [3])
 
 
-@pytest.mark.in_ci("task-*")
+@pytest.mark.in_ci("*-task-*")
 @feature(HELD)
 @pytest.mark.parametrize(
     ("by", "keeps_order"), [("decorator", True), ("resource", True), ("decorator", False)]
@@ -297,7 +296,7 @@ def test_other_losses_stay_errors(jobs, why):
 
 
 @pytest.fixture(params=[("LeaseLost", 3), ("LeaseHeld", 10)], ids=["lost", "deadlock"])
-def undoing(request, jobs, monkeypatch):
+def undoing(request, jobs, monkeypatch, lease_backend):
     """A function that undoes its attempt, the error at the limit, and that limit."""
 
     def give_way(*_):
@@ -310,7 +309,7 @@ def undoing(request, jobs, monkeypatch):
     if request.param[0] == "LeaseLost":
         return lose, *request.param
     hold_elsewhere()
-    monkeypatch.setattr(ValkeyBackend, "wait", give_way)
+    monkeypatch.setattr(lease_backend, "wait", give_way)
     return partial(take, "a"), *request.param
 
 

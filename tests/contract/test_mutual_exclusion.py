@@ -34,7 +34,11 @@ from tests.locks.leases.holding import without_until_commit
 from tests.operations.http.idempotency.browser import MIDDLEWARE, NAVIGATION, Browser, page
 from tests.operations.http.idempotency.site import IdempotentSite, closing
 
-pytestmark = [pytest.mark.slow, pytest.mark.parametrize("jobs", ["task"], indirect=True)]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.usefixtures("lease_backend"),
+    pytest.mark.parametrize("jobs", ["task"], indirect=True),
+]
 NAME = "counter:{pk}"
 
 

@@ -17,7 +17,7 @@ from tests.contract import feature
 from tests.contract.lease_features import RESOURCE, SKIP
 from tests.lab.scripted.models import Counter
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("lease_backend")]
 
 for_tasks = pytest.mark.parametrize("jobs", ["task"], indirect=True)
 RETRYING = {"autoretry_for": (ConnectionError,)}

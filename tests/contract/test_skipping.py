@@ -16,7 +16,7 @@ from tests.contract.lease_features import SKIP
 from tests.lab.tenants import tenant
 from tests.lab.waiting import PATIENCE
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("lease_backend")]
 
 
 @pytest.mark.quick

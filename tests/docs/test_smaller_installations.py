@@ -64,7 +64,7 @@ from shop.tasks import impatient, patient
 
 names = connection.introspection.table_names()
 tables = [name for name in names if name[:4] not in ("auth", "djan")]
-print(*tables)  # locks_invalidation locks_lease
+print(*tables)  # locks_fence_block locks_invalidation locks_lease locks_waiter
 print("doctor" in get_commands())  # False
 
 with Lease("report", ttl=30):

@@ -86,7 +86,7 @@ class Command(VerbCommand):
 
 
 def _unshared(error: SharedStateUnavailable) -> str:
-    return breakers.UNSHARED.format(f": {error.__cause__ or 'it failed a moment ago'}")
+    return breakers.why_unshared(f": {error.__cause__ or 'it failed a moment ago'}")
 
 
 def _line_of_hold(hold: held_values.Hold) -> str:

@@ -11,15 +11,12 @@ from operations.models import Operation
 from operations.store.claiming import held_values
 from operations.store.controls import audit
 from operations.store.controls.audit import Author
+from sekali.conf import conf
 
 #: The actions in the audit log.
 CLOSE, RELEASE = "breaker.close", "breaker.release"
 #: A UUID, or a number that is too short for most phone or account numbers.
 _ID = re.compile(r"[0-9]{1,9}|[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-UNSHARED = (
-    "The lease server does not respond{}. It holds the shared state of the circuit "
-    "breakers. Until it responds, each process uses a breaker of its own."
-)
 
 
 def is_open(status: DependencyStatus) -> bool:
@@ -33,6 +30,16 @@ def kinds_of(name: str) -> list[str]:
 
 def subject_of(name: str) -> str:
     return f"service:{name}"[:200]
+
+
+def why_unshared(detail: str = "") -> str:
+    """Explain a ``SharedStateUnavailable`` to an operator."""
+    if not conf.LOCKS_URL:
+        return "Sekali has no Redis, so each process has its own circuit breakers."
+    return (
+        f"The lease server does not respond{detail}. It holds the shared state of the circuit "
+        "breakers. Until it responds, each process uses a breaker of its own."
+    )
 
 
 def close(dependency: Dependency, author: Author, reason: str) -> str:

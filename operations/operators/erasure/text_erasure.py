@@ -126,6 +126,12 @@ _RULES = {
         _HAS_EXPIRED,
         f"DELETE FROM locks_lease WHERE key = ANY(%(pks)s) AND {_HAS_EXPIRED}",
     ),
+    "leasewaiter": _Rule(
+        "in leases that are awaited",
+        "'waiter ' || id",
+        _HAS_EXPIRED,
+        "DELETE FROM locks_waiter WHERE id = ANY(%(pks)s)",
+    ),
     "storedschedule": _Rule(_SCHEDULE, "'schedule ' || name", is_users=personal_data.IS_USERS),
     "beatentry": _Rule(_SCHEDULE, "'entry of beat ' || name"),
     "ledgertotal": _Rule("in the labels of metrics", "name", "labels[4] <> ''", _MERGE_TOTALS),

@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from typing import Any
 
 import psycopg
@@ -10,14 +11,16 @@ import pytest
 from django.db import connection, connections, transaction
 from pytest_django import Settings
 
-from locks import Lease, LeaseLost, fenced_update
+from locks import Lease, LeaseLost, LeaseUnavailable, fenced_update
 from locks.leases import deadlocks
 from locks.leases.backends.interface import Claim
 from locks.leases.backends.valkey import row_waiters
 from locks.leases.held_leases import held_leases
+from operations.operators.diagnostics.doctor import servers
 from tests.lab.pgbouncer import PoolerServer
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.leases.fenced_counter import FencedCounter, new_counter
+from tests.locks.leases.holding import together
 
 pytestmark = pytest.mark.slow
 
@@ -46,11 +49,11 @@ def test_many_clients_share_few_sessions_and_one_lease(pooled: PoolerServer) -> 
     new_counter()
     grants: list[int] = []
     inside: list[int] = []
-    together = threading.Barrier(CLIENTS)
+    start = threading.Barrier(CLIENTS)
 
     def add(client: int) -> None:
         try:
-            together.wait(120)
+            start.wait(120)
             for _ in range(ROUNDS):
                 with Lease("counter", ttl=20, wait=60) as lease:
                     inside.append(client)
@@ -73,6 +76,33 @@ def test_many_clients_share_few_sessions_and_one_lease(pooled: PoolerServer) -> 
     assert grants == sorted(set(grants))
     assert held_leases() == []
     assert _sessions() <= SESSIONS
+
+
+@pytest.mark.production_timeouts
+def test_a_full_pool_stops_leases_and_the_error_and_doctor_say_so(pooled) -> None:
+    @transaction.atomic
+    def lease_in_a_transaction(key):
+        _sessions()
+        everybody.wait()
+        try:
+            with Lease(key, ttl=600):
+                return "held"
+        except LeaseUnavailable as error:
+            return str(error)
+        finally:
+            everybody.wait()
+
+    def run(number):
+        nonlocal everybody
+        everybody = threading.Barrier(number, timeout=PATIENCE)
+        return together([partial(lease_in_a_transaction, f"key{n}") for n in range(number)])
+
+    everybody = None
+    assert all("default_pool_size" in each for each in run(SESSIONS))
+    assert run(SESSIONS - 1) == ["held"]
+    (advice,) = servers.check_worker_connections()
+    assert "LeaseUnavailable" in advice.problem
+    assert "default_pool_size" in advice.action
 
 
 def _sessions() -> int:

@@ -13,10 +13,12 @@ from django.db.migrations.executor import MigrationExecutor
 from psycopg.errors import ConfigurationLimitExceeded, DiskFull
 from redis import ResponseError
 
+from locks import missing_servers
 from locks.cache.entry import entries
 from locks.cache.metrics import shared_totals
 from locks.database import database_alias
 from locks.leases.backends.valkey.server import server_for
+from locks.leases.errors import FULL_POOL
 from locks.sentinel import client_for, place_of
 from operations.celery.calls import connections
 from operations.engine.broker import get_broker
@@ -29,7 +31,7 @@ from operations.operators.controls.needed_servers import (
 from operations.operators.diagnostics.checks import TAGS
 from operations.operators.diagnostics.doctor.finding import BROKER, DATABASE, Finding
 from operations.store.controls import workers
-from operations.store.database import fetch_all
+from operations.store.database import fetch_all, poolers
 from sekali.conf import conf
 from sekali.database import sql_cursor
 from sekali.in_memory import check_servers, is_in_memory
@@ -48,12 +50,13 @@ FEWER_CONNECTIONS = (
 
 def check_settings() -> Iterator[Finding]:
     """Report Sekali's system checks."""
-    for message in (*checks.run_checks(tags=TAGS), *check_servers()):
+    missing = missing_servers.check()
+    for message in (*checks.run_checks(tags=TAGS), *check_servers(), *missing):
         if not message.is_silenced():
             yield Finding(
                 f"{message.msg} ({message.id})",
                 message.hint or "Correct the setting.",
-                advice=not message.is_serious(),
+                advice=not (message.is_serious() or message in missing),
             )
 
 
@@ -111,7 +114,7 @@ def _is_disk_full() -> bool:
 
 
 def check_worker_connections() -> Iterator[Finding]:
-    """Warn if the workers, once busy, could use up most of PostgreSQL's connections."""
+    """Warn if the workers, once busy, could use up PostgreSQL's connections, or a pooler's."""
     # A child that runs operations has one connection for its attempt, and one for heartbeats.
     needed = sum(
         2 * each.capacity
@@ -125,6 +128,9 @@ def check_worker_connections() -> Iterator[Finding]:
             "Unless they connect through PgBouncer, raise max_connections, or lower --concurrency.",
             advice=True,
         )
+    if conf.LOCKS_BACKEND == "postgres" and not poolers.is_direct(connection.connection):
+        problem = "Leases go through a pooler, and raise LeaseUnavailable while its pool is full."
+        yield Finding(problem, FULL_POOL, advice=True)
 
 
 def check_migrations() -> Iterator[Finding]:
@@ -261,7 +267,8 @@ def _memory(client: Any) -> dict[str, Any]:
 
 def check_cache() -> Iterator[Finding]:
     """Check that the cache responds, and that its entries are verified and not bypassed."""
-    totals = shared_totals() if uses_cache() or (conf.CACHE_URL and uses_redis()) else {}
+    has_server = (conf.CACHE_ALIAS and uses_cache()) or (conf.CACHE_URL and uses_redis())
+    totals = shared_totals() if has_server else {}
     audited = (entry.name for entry in entries() if entry.is_audited)
     if names := ", ".join(name for name in audited if totals.get(name, {}).get("unverified")):
         yield Finding(

@@ -245,8 +245,8 @@ def check_invalidations() -> Iterator[Finding]:
 
 
 def check_dependencies() -> Iterator[Finding]:
-    """Report each circuit breaker that is not closed."""
-    for status in dependencies.list_statuses():
+    """Report each circuit breaker that is not closed. Without Redis, each process has its own."""
+    for status in dependencies.list_statuses() if conf.LOCKS_URL else ():
         if status.state != "closed":
             yield Finding(
                 f"The circuit breaker of {status.name} is {status.state}.",
