@@ -1,10 +1,11 @@
-"""Compare Sekali with other tools on the same servers. It needs an idle machine.
+"""Compare Sekali with other tools and with its last release, on the same servers.
 
-The exit status says whether the measurements ran, not whether the targets were reached.
+It needs an idle machine. The exit status says whether the measurements ran, not what they found.
 """
 
 import argparse
 import json
+import math
 import os
 import resource
 import shutil
@@ -25,9 +26,12 @@ from tests.bench.sections import SECTIONS
 from tests.bench.side import WORKERS, Side
 from tests.lab.rabbitmq import rabbitmq
 from tests.lab.services import Lab
+from tests.upgrade.releases import PREVIOUS
 
 #: Durable commits, unlike in tests, with the timestamps from which latency is read.
 POSTGRES = {"fsync": "on", "full_page_writes": "on", "track_commit_timestamp": "on"}
+#: The rounds in which a figure that has worsened is measured again.
+RERUN = 3
 
 
 def parse():
@@ -43,7 +47,7 @@ def parse():
     add("--scale", type=float, default=1, help="factor for all numbers of jobs and rows")
     add("--connections", type=int, help="for each process of sekali_worker --threads")
     add("--rabbitmq", action="store_true", help="the drains of Sekali and Celery on RabbitMQ")
-    add("--against", metavar="COMMIT", help="compare Sekali with this commit, not with other tools")
+    add("--against", metavar="COMMIT", default=PREVIOUS, help="instead of the last release")
     options = parser.parse_args()
     counts = (options.rounds, options.seconds, options.connections)
     if any(each is not None and each < 1 for each in counts) or options.scale < 0.05:
@@ -66,7 +70,8 @@ def main():
     path.parent.mkdir(parents=True, exist_ok=True)
     note = (
         f"{now:%Y-%m-%d}, {os.cpu_count()} cores, load {os.getloadavg()[0]:.1f} before the start. "
-        f"Options: {' '.join(sys.argv[1:]) or 'none'}."
+        f"Options: {' '.join(sys.argv[1:]) or 'none'}. "
+        f"A change is the ratio to {options.against}."
     )
     texts, stored, everything = [note], {}, []
     with closing(Lab(postgres_options=POSTGRES)) as lab:
@@ -82,7 +87,7 @@ def main():
             everything += found
             seconds = round(time.monotonic() - started)
             stored[name] = {"seconds": seconds, "figures": figures, "errors": errors}
-            tables = f"{report.target_table(found)}\n\n{report.figure_table(figures)}"
+            tables = f"{report.goal_table(found)}\n\n{report.figure_table(figures)}"
             texts.append(f"### {section.title}\n\n{tables}")
             path.write_text("\n\n".join(texts) + "\n")
             path.with_suffix(".json").write_text(json.dumps({"note": note, **stored}, indent=2))
@@ -90,11 +95,13 @@ def main():
     if not stored:
         sys.exit("These options select no case.")
     if len(stored) > 1:
-        summary = f"### Main comparisons, and missed targets\n\n{report.summary(everything)}"
+        summary = f"### Main comparisons, and regressions\n\n{report.summary(everything)}"
         path.write_text("\n\n".join([*texts, summary]) + "\n")
         print(f"\n{summary}")
     print(f"\nThe run took {(time.monotonic() - began) / 60:.1f} minutes. Its tables are in {path}")
-    if failed := [f"{name}: {case}" for name, one in stored.items() for case in one["errors"]]:
+    failed = [f"{name}: {case}" for name, one in stored.items() for case in one["errors"]]
+    # The earlier commit fails at a feature that it lacks.
+    if failed := [case for case in failed if not case.endswith(report.EARLIER)]:
         sys.exit("\n".join(["These cases failed:", *failed]))
 
 
@@ -127,15 +134,21 @@ def _measure(section, lab, options, deadline):
             and case.side.tool in options.sides
             and any(text.lower() in name.lower() for text in options.cases or [""])
         }
-        if commit := options.against:
-            earlier, _ = section.define(partial(side, commit=commit), options)
-            selected = _in_pairs(selected, earlier, label := f" at {commit}")
-            comparisons = report.with_earlier(comparisons, label)
+        earlier, _ = section.define(partial(side, commit=options.against), options)
+        selected = _with_earlier(selected, earlier)
         if selected:
             print(f"\n{section.title}", flush=True)
             broker.start()
         figures, errors = rounds.run(selected, deadline)
-    return figures, errors, report.results(comparisons, figures)
+
+        def rerun(names):
+            print("These figures have worsened, so they are measured again.", flush=True)
+            again = {name: replace(selected[name], rounds=RERUN) for name in sorted(names)}
+            found, new_errors = rounds.run(again, math.inf)
+            errors.update(new_errors)
+            return found
+
+        return figures, errors, report.with_regressions(report.results(comparisons, figures), rerun)
 
 
 @cache
@@ -148,11 +161,13 @@ def _export(commit, directory):
     return source
 
 
-def _in_pairs(cases, earlier, label):
+def _with_earlier(cases, earlier):
+    """Follow each of Sekali's cases with the same case on the earlier commit."""
     pairs = {}
     for name, case in cases.items():
+        pairs[name] = case
         if case.side.tool == "sekali":
-            pairs |= {name: case, name + label: replace(earlier[name], rounds=case.rounds)}
+            pairs[name + report.EARLIER] = replace(earlier[name], rounds=case.rounds)
     return pairs
 
 

@@ -20,8 +20,8 @@ WORKER_PSS, CHILD_USS = "MiB of PSS in all", "MiB of USS in a child"
 _WORKER = f"{CELERY} --concurrency 2"
 #: Both loops are long, so the difference between them leaves out what the first calls keep.
 _FEW, _MANY = 2000, 6000
-#: The runs of ``manage.py check`` in one round, after one that compiles.
-_CHECKS = 5
+#: The processes that start in one round, after one that compiles.
+_STARTS = 4
 
 
 def behind_pgbouncer(side):
@@ -69,21 +69,26 @@ def new_child(side):
     return {CPU: costs[1] - costs[0]}
 
 
-def check(side):
-    """Measure ``manage.py check`` in ``small_shop``. The sides take turns."""
+def start(stage, side):
+    """Measure a new process of ``small_shop`` up to a stage, with PostgreSQL's share."""
     env = {
         "PATH": os.environ["PATH"],
         "DJANGO_SETTINGS_MODULE": "tests.bench.small_shop.settings",
         "BENCH_TOOL": side.tool,
+        "BENCH_STAGE": stage,
+        "DATABASE_URL": side.env["DATABASE_URL"],
         "REDIS_URL": side.broker.url,
     }
     if side.source:
-        env |= {name: side.env[name] for name in ("PYTHONPATH", "SEKALI_DEFAULTS")}
+        env["PYTHONPATH"] = side.env["PYTHONPATH"]
     # Celery puts the working directory first in ``sys.path``, before Sekali is imported.
     directory = side.source or TREE
     argv, times = [sys.executable, "-m", "tests.bench.small_shop"], []
-    for _ in range(1 + _CHECKS):
+    for _ in range(1 + _STARTS):
         yield
+        if stage == "new_database":
+            env["DATABASE_URL"] = side.lab.postgres.create("new_database")
+        before = side.cpu()["PostgreSQL"]
         modules, seconds = subprocess.check_output(argv, env=env, cwd=directory).split()[-2:]
-        times.append(1000 * float(seconds))
+        times.append(1000 * (float(seconds) + side.cpu()["PostgreSQL"] - before))
     return {MODULES: int(modules), CPU: median(times[1:])}

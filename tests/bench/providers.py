@@ -130,10 +130,10 @@ def section(side, _options):
         f"{shared}, plain Celery": case("celery", "-c 2", _share_a_provider),
     }
     comparisons = [
-        Comparison(shared, None, 5, 2, REFUSED),
-        Comparison(shared, None, 75, 90, RATE_USED),
+        Comparison(shared, None, 2, REFUSED),
+        Comparison(shared, None, 90, RATE_USED),
     ]
-    for hanging, events, targets in ((2, 25, (20, 0)), (6, 40, (280, 50))):
+    for hanging, events, goal in ((2, 25, 0), (6, 40, 50)):
         name = f"{hanging} of {ENDPOINTS} endpoints hang"
         for label, tool, task in (
             ("`per` and `resource`", "sekali", "per"),
@@ -142,5 +142,5 @@ def section(side, _options):
         ):
             measure = partial(_deliver, task=task, hanging=hanging, events=events)
             cases[f"{name}, {label}"] = case(tool, "-P threads -c 4", measure)
-        comparisons.append(Comparison(f"{name}, `per` and `resource`", None, *targets, LATE))
+        comparisons.append(Comparison(f"{name}, `per` and `resource`", None, goal, LATE))
     return cases, comparisons

@@ -1,4 +1,4 @@
-"""What is measured, and the targets.
+"""What is measured, and the goals.
 
 A section takes a function that makes a side, and the command's options. It returns its cases by
 name, and the comparisons between them. Cases that are compared stand next to each other, because
@@ -64,13 +64,13 @@ def baselines(side, options):
         "Durable purchases, tuned": Case(_durable(side), many),
     }
     return cases, [
-        _main("Purchases", installed, 2.1, 2.5),
-        _main("Purchases", history, 1.15, 1.4),
-        _main("Purchases", tuned, 0.75),
+        _main("Purchases", installed, 2.5),
+        _main("Purchases", history, 1.4),
+        _main("Purchases", tuned, 1),
         _main("Durable purchases, as installed", installed, 1.5),
         _main("Durable purchases, as installed", installed, 0.65, unit=CPU),
-        _main("Durable purchases, as installed", installed, 0.35, 0.3, unit=f"{CPU} (PostgreSQL)"),
-        _main("Durable purchases, tuned", tuned, 0.62),
+        _main("Durable purchases, as installed", installed, 0.3, unit=f"{CPU} (PostgreSQL)"),
+        _main("Durable purchases, tuned", tuned, 1),
         Comparison("Durable purchases, tuned", history),
     ]
 
@@ -122,7 +122,7 @@ def task_endpoint(side, options):
         "Built by hand, as installed": by_hand(**_AS_INSTALLED),
     }
     tuned = {"Task endpoint, tuned": ours(), "Built by hand, tuned": by_hand()}
-    return installed | tuned, [_main(*installed, 1.0, 1.5), _main(*tuned)]
+    return installed | tuned, [_main(*installed, 1.5), _main(*tuned)]
 
 
 def _with_keys(side, stored=0, **env):
@@ -152,10 +152,10 @@ def idempotent(side, options):
             comparisons += [_main(keyed, name, 0.95, unit=CPU), Comparison(name, unkeyed, unit=CPU)]
         cases[unkeyed] = _posts(shared, options, f"/{view}/sekali", None)
         cases[keyed] = _posts(shared, options, f"/{view}/sekali", _RESPONSES)
-        comparisons.append(_main(keyed, unkeyed, 1.45, 1.15, unit=CPU))
+        comparisons.append(_main(keyed, unkeyed, 1.15, unit=CPU))
     large = f"The same beside {many:,} stored responses"
     cases[large] = _posts(_with_keys(side, many), options, "/task/sekali", _RESPONSES)
-    return cases, [*comparisons, Comparison(large, keyed, 1.1, unit=CPU)]
+    return cases, [*comparisons, Comparison(large, keyed, 1, unit=CPU)]
 
 
 def forms(side, options):
@@ -175,7 +175,7 @@ def forms(side, options):
         if view == "page":
             comparisons.append(Comparison(keyed, plain, unit=CPU))
         else:
-            comparisons.append(_main(keyed, plain, 1.45, unit=CPU))
+            comparisons.append(_main(keyed, plain, 1, unit=CPU))
     return cases, comparisons
 
 
@@ -215,21 +215,21 @@ def callers(side, options):
         f"Durable `group()` of {GROUP}": Case(_durable(side), group),
         f"Plain `group()` of {GROUP}": Case(side("celery"), group),
     }
-    return views | groups, [_main(*views, 1.4, 1.2, unit=CPU), _main(*groups, 1.05, 1.0, unit=CPU)]
+    return views | groups, [_main(*views, 1.2, unit=CPU), _main(*groups, 1.0, unit=CPU)]
 
 
 def loops(side, options):
     """One transaction calls a task for each row, while each round trip takes 2 ms longer."""
     count, ours, plain = _size(options, 1000), _durable(side), side("celery")
     cases, comparisons = {}, []
-    for method, targets in {"delay": (0.62, 0.8), "delay_on_commit": (4,)}.items():
+    for method, goal in {"delay": 0.8, "delay_on_commit": 4}.items():
         loop = methodcaller("distant_loop", method, count)
         pair = {
             f"Loop of durable `{method}()`": Case(ours, loop),
             f"Loop of plain `{method}()`": Case(plain, loop),
         }
         cases |= pair
-        comparisons.append(_main(*pair, *targets))
+        comparisons.append(_main(*pair, goal))
     return cases, comparisons
 
 
@@ -243,7 +243,7 @@ def processes(side, options):
     }
     return cases, [
         _main(few, None, unit=CLAIMS),
-        _main(many, None, 1.2, 1.0, unit=CLAIMS),
+        _main(many, None, 1.0, unit=CLAIMS),
         _main(many, few),
     ]
 
@@ -262,9 +262,9 @@ def batches(side, options):
         "PgQueuer": case("pgqueuer", 15_000, "send_all"),
     }
     return cases, [
-        _main(ours, "Tuned Celery", 10.5, 25),
-        _main(ours, "celery-batches", 6, 8),
-        _main(ours, "PgQueuer", 3, 5),
+        _main(ours, "Tuned Celery", 25),
+        _main(ours, "celery-batches", 8),
+        _main(ours, "PgQueuer", 5),
     ]
 
 
@@ -294,13 +294,13 @@ def waiting(side, options):
         **{name: Case(one, calls, 1) for name, one in others.items()},
     }
     return cases, [
-        _main(stepless, threads, 1.3, 1.0, unit=CPU),
-        _main(ours, threads, 1.8, 1.4, unit=CPU),
-        Comparison(ours, threads, 0.85, 1.0),
+        _main(stepless, threads, 1.0, unit=CPU),
+        _main(ours, threads, 1.4, unit=CPU),
+        Comparison(ours, threads, 1.0),
         Comparison(ours, threads, 0.65, unit="MiB"),
-        Comparison(ours, None, 14, 12, unit="connections"),
+        Comparison(ours, None, 12, unit="connections"),
         Comparison(stepless, threads),
-        Comparison(ours, dbos, 1.0, 1.5),
+        Comparison(ours, dbos, 1.5),
         *(Comparison(ours, name) for name in others),
     ]
 
@@ -320,7 +320,7 @@ def in_flight(side, options):
     ours = side("sekali", workers=_threads(options, threads), BENCH_LONG_CALLS="1")
     return {name: Case(ours, measure, 1)}, [
         Comparison(name, None, 2 * threads, unit="calls at once"),
-        Comparison(name, None, 350, 300, unit="MiB"),
+        Comparison(name, None, 300, unit="MiB"),
         Comparison(name, None, 15, unit="connections"),
         Comparison(name, None, 0, unit="lost claims"),
     ]
@@ -339,12 +339,12 @@ def drain(side, options):
         **{name: Case(side(tool), purchases, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        _main("Purchases, events off", "Tuned Celery, events off", 0.75),
-        _main("Purchases, events on", "Tuned Celery, events on", 0.75),
-        _main("Purchases, events off", "Dramatiq", 0.55),
+        _main("Purchases, events off", "Tuned Celery, events off", 1),
+        _main("Purchases, events on", "Tuned Celery, events on", 1),
+        _main("Purchases, events off", "Dramatiq", 1),
         Comparison("Purchases on threads, events on", "Tuned Celery, events on"),
         Comparison("Purchases, events off", "Tuned Celery, events off", 0.85, unit="MiB"),
-        *(Comparison("Purchases, events off", name, 1.2, 2) for name in _IN_POSTGRES),
+        *(Comparison("Purchases, events off", name, 2) for name in _IN_POSTGRES),
     ]
 
 
@@ -373,10 +373,10 @@ def durable(side, options):
         "Celery's `delay()`": Case(plain(), calls, 2),
     }
     return cases, [
-        _main("Durable purchases", "Tuned Celery's purchases", 0.7),
-        Comparison("Empty durable tasks", "Tuned Celery's empty tasks", 0.42),
+        _main("Durable purchases", "Tuned Celery's purchases", 1),
+        Comparison("Empty durable tasks", "Tuned Celery's empty tasks", 1),
         Comparison("Durable `delay()`", "Celery's `delay()`", unit=per_call),
-        _main("Durable `delay()`", "Celery's `delay()`", 2.5, unit=CPU),
+        _main("Durable `delay()`", "Celery's `delay()`", 1, unit=CPU),
         Comparison("Durable purchases", None, unit=disk),
     ]
 
@@ -388,7 +388,7 @@ def on_rabbitmq(side, options):
         ours, celery = f"Purchases on RabbitMQ, events {events}", f"Tuned Celery, events {events}"
         cases[ours] = Case(side("sekali", **env), purchases, 2)
         cases[celery] = Case(side("celery", **env), purchases, 2)
-        comparisons.append(_main(ours, celery, 0.65))
+        comparisons.append(_main(ours, celery, 1))
     return cases, comparisons
 
 
@@ -402,10 +402,10 @@ def no_op(side, options):
         **{name: Case(side(tool), jobs, 1) for name, tool in _IN_POSTGRES.items()},
     }
     return cases, [
-        _main("Empty jobs", "Tuned Celery", 0.55),
-        _main("Empty jobs", "Dramatiq", 0.5),
-        _main(busy, "Empty jobs", 0.7),
-        *(Comparison("Empty jobs", name, 1.2, 2) for name in _IN_POSTGRES),
+        _main("Empty jobs", "Tuned Celery", 1),
+        _main("Empty jobs", "Dramatiq", 1),
+        _main(busy, "Empty jobs", 1),
+        *(Comparison("Empty jobs", name, 2) for name in _IN_POSTGRES),
     ]
 
 
@@ -413,7 +413,7 @@ def locking(side, options):
     tools = {"Purchases with `resource`": "sekali", "Tuned Celery with a lock": "celery"}
     purchases = _drain(options, "locked", 1000)
     cases = {name: Case(side(tool), purchases, 2) for name, tool in tools.items()}
-    return cases, [_main(*cases, 0.5)]
+    return cases, [_main(*cases, 1)]
 
 
 def accept(side, options):
@@ -445,10 +445,10 @@ def accept(side, options):
         "DRF detail view": Case(bare, statuses, 2),
     }
     return cases, [
-        _main("Accept, no backlog", view, 1.0, 1.2),
-        _main("Accept, with a backlog", view, 1.0, 1.2),
+        _main("Accept, no backlog", view, 1.2),
+        _main("Accept, with a backlog", view, 1.2),
         Comparison("Accept, Sekali's tokens", view),
-        Comparison("Status", "DRF detail view", 1.0, 1.5),
+        Comparison("Status", "DRF detail view", 1.5),
     ]
 
 
@@ -480,8 +480,8 @@ def latency(side, options):
         return {"ms p50": cuts[49], "ms p99": cuts[98], RATE: rate}
 
     return {name: Case(one, measure, 2) for name, one in sides.items()}, [
-        _main(*sides, 1.2, 1.0, unit="ms p50"),
-        _main(*sides, 1.5, 1.0, unit="ms p99"),
+        _main(*sides, 1.0, unit="ms p50"),
+        _main(*sides, 1.0, unit="ms p99"),
     ]
 
 
@@ -508,8 +508,8 @@ def enqueue(side, options):
         f"`enqueue_many` of {many:,}": Case(side("sekali"), bulk, 1),
     }
     return cases, [
-        Comparison("`enqueue`, no backlog", "Procrastinate, no backlog", 0.7, 1.0),
-        Comparison("`enqueue`, with a backlog", "Procrastinate, with a backlog", 0.7, 1.0),
+        Comparison("`enqueue`, no backlog", "Procrastinate, no backlog", 1.0),
+        Comparison("`enqueue`, with a backlog", "Procrastinate, with a backlog", 1.0),
         Comparison(f"`enqueue_many` of {many:,}", "Loop of `delay()`", 20),
     ]
 
@@ -522,16 +522,16 @@ def cache_hits(side, options):
     def measure(reader, items, count, keys, side):
         return {CPU: 1000 * side.call("cache_hits", reader, items, _size(options, count), keys)}
 
-    for size, items, count, keys, targets in (
-        ("small", 1, 5000, 1, (1.1, 0.8)),
+    for size, items, count, keys, goal in (
+        ("small", 1, 5000, 1, 0.8),
         # More keys than a process remembers the hashes and signatures of.
-        ("small, many keys", 1, 5000, _size(options, 1000), ()),
-        ("large", 1000, 300, 1, ()),
+        ("small, many keys", 1, 5000, _size(options, 1000), 1),
+        ("large", 1000, 300, 1, 1),
     ):
         for name, reader in readers.items():
             cases[f"{name}, {size}"] = Case(one, partial(measure, reader, items, count, keys))
         comparisons += [
-            Comparison(f"{name}, {size}", f"`get_or_set()`, {size}", *targets, unit=CPU)
+            Comparison(f"{name}, {size}", f"`get_or_set()`, {size}", goal, unit=CPU)
             for name in ("`@cached`", "`CacheEntry`")
         ]
     return cases, comparisons
@@ -558,7 +558,7 @@ def steps(side, options):
     }
     return cases, [
         Comparison("Five steps", "DBOS", 1.7),
-        Comparison(mapped, plain, 1.5, unit="seconds"),
+        Comparison(mapped, plain, 1, unit="seconds"),
     ]
 
 
@@ -614,8 +614,7 @@ def scale(side, options):
         scheduled: filled(large_tables.scheduled_operations, rows, 1),
         declared: Case(side("sekali", BENCH_KINDS=str(kinds)), purchases, 1),
     }
-    musts = {keys: 0.9, schedules: 0.9, scheduled: 0.8, declared: 0.8}
-    return cases, [Comparison(name, base, must) for name, must in musts.items()]
+    return cases, [Comparison(name, base, 1) for name in cases if name != base]
 
 
 def bulk(side, options):
@@ -690,7 +689,7 @@ def idle(side, options):
     }
     cases = {name: Case(one, measure) for name, one in (ours | busy | others).items()}
     return cases, [
-        *(_main(name, None, 10, 8, unit=STATEMENTS) for name in ours),
+        *(_main(name, None, 8, unit=STATEMENTS) for name in ours),
         *(_main(name, None, unit=CPU) for name in ours | busy),
         *(Comparison(usual, peer, unit=unit) for unit in (STATEMENTS, CPU)),
     ]
@@ -699,11 +698,11 @@ def idle(side, options):
 def loop_memory(side, _options):
     """What one transaction keeps for each call of a long loop, at its peak."""
     ours, plain, cases, comparisons = _durable(side), side("celery"), {}, []
-    for method, targets in {"delay": (200,), "delay_on_commit": (1600, 1400)}.items():
+    for method, goal in {"delay": 200, "delay_on_commit": 1400}.items():
         measure, name = partial(footprint.loop_memory, method), f"Memory of durable `{method}()`"
         cases[name] = Case(ours, measure, 1)
         cases[f"Memory of plain `{method}()`"] = Case(plain, measure, 1)
-        comparisons.append(_main(name, None, *targets, unit=footprint.BYTES))
+        comparisons.append(_main(name, None, goal, unit=footprint.BYTES))
     return cases, comparisons
 
 
@@ -726,16 +725,21 @@ def worker_memory(side, _options):
 
 
 def start_up(side, _options):
-    """``manage.py check`` in a project with the admin and 50 tasks."""
-    ours, plain = "`manage.py check` with Sekali", "`manage.py check` with plain Celery"
-    cases = {
-        ours: Case(_durable(side), footprint.check),
-        plain: Case(side("celery"), footprint.check),
+    """Each stage is a new process of a project with the admin and 50 tasks."""
+    sides = {"Sekali": _durable(side), "plain Celery": side("celery")}
+    stages = {
+        "`django.setup()`": ("setup", 1.2),
+        "`manage.py check`": ("check", 1.2),
+        "A web process up to its first keyed request": ("first_request", 1.2),
+        "A test database with 150 models": ("new_database", 1.5),
     }
-    return cases, [
-        _main(ours, None, 1340, 1250, unit=footprint.MODULES),
-        _main(ours, plain, aim=1.7, unit=CPU),
-    ]
+    cases, comparisons = {}, []
+    for title, (stage, goal) in stages.items():
+        measure = partial(footprint.start, stage)
+        pair = {f"{title} with {name}": Case(one, measure) for name, one in sides.items()}
+        cases |= pair
+        comparisons += [_main(*pair, goal, unit=CPU), Comparison(*pair, unit=footprint.MODULES)]
+    return cases, comparisons
 
 
 def backlog(side, options):
@@ -761,12 +765,12 @@ def backlog(side, options):
     for way in ("published", "delayed"):
         idle = {f"A second idle, {n:,} {way}": case("idle", n, way) for n in sizes}
         cases |= idle
-        comparisons += [Comparison(*idle, 2, unit=unit) for unit in (BUFFERS, CPU)]
+        comparisons += [Comparison(*idle, 1, unit=unit) for unit in (BUFFERS, CPU)]
         for work, title in reports.items():
             cases[name := f"{title}, {sizes[0]:,} {way}"] = case(work, sizes[0], way)
             comparisons.append(Comparison(name, None, 1.05, unit=per_call))
     sending = {f"Sending one of {n:,}": case("send", n, "due together") for n in sizes}
-    comparisons += [Comparison(*sending, 2, unit=unit) for unit in (ROWS, BUFFERS, CPU)]
+    comparisons += [Comparison(*sending, 1, unit=unit) for unit in (ROWS, BUFFERS, CPU)]
     return cases | sending, comparisons
 
 
@@ -789,7 +793,7 @@ SECTIONS = {
     "idle": Section("One second of an idle worker", idle, 150),
     "loop-memory": Section("The memory of many calls in one transaction", loop_memory, 60),
     "worker-memory": Section("A worker's memory, and a new child", worker_memory, 150),
-    "start-up": Section("Start-up", start_up, 50),
+    "start-up": Section("Start-up", start_up, 120),
     "processes": Section("Empty jobs on few and many processes", processes, 45),
     "batches": Section("Jobs that store a row each, in batches", batches, 110),
     "waiting": Section("Jobs that wait half a second for a service", waiting, 150),

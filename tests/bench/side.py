@@ -129,7 +129,6 @@ class Side(ExitStack):
         if source:
             paths = filter(None, (str(source), str(TREE), self.env["PYTHONPATH"]))
             self.env |= {"PYTHONSAFEPATH": "1", "PYTHONPATH": os.pathsep.join(paths)}
-            self.env["SEKALI_DEFAULTS"] = "0.17"  # 0.17.0 needs this; later commits only warn
         self._template = f"{tool}_{source.name}_template" if source else f"{tool}_template"
         self._own_env = env
         self.db, self.processes = None, []

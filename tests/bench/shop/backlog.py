@@ -14,18 +14,12 @@ from django.db import connection
 from django.test import Client
 
 from operations.celery.tasks import declaration
+from operations.operators.diagnostics.doctor import examine
+from operations.operators.diagnostics.exporter.collector import SekaliCollector
+from operations.running.dispatch.dispatcher import Dispatcher
 from tests.bench.report import BUFFERS, CPU, ROWS
 from tests.bench.shop import QUEUES, tool
 from tests.lab.many_calls import ORIGINAL_QUEUE, multiply_call, read_so_far
-
-try:
-    from operations.operators.diagnostics.doctor import examine
-    from operations.operators.diagnostics.exporter.collector import SekaliCollector
-    from operations.running.dispatch.dispatcher import Dispatcher
-except ModuleNotFoundError:  # with --against 0.17.0
-    from operations.diagnostics.doctor import examine
-    from operations.diagnostics.exporter.collector import SekaliCollector
-    from operations.dispatch.dispatcher import Dispatcher
 
 #: Seconds of an idle dispatcher. Each of its periodic searches happens within this time.
 IDLE = 30

@@ -5,6 +5,7 @@ import os
 from celery import Celery
 
 IS_DURABLE = os.environ["BENCH_TOOL"] == "sekali"
+STAGE = os.environ["BENCH_STAGE"]
 
 app = Celery("shop")
 app.config_from_object("django.conf:settings", namespace="CELERY")
@@ -12,4 +13,4 @@ app.autodiscover_tasks()
 if IS_DURABLE:
     from operations.celery import make_durable
 
-    make_durable(app, rerun_lost="declared")
+    make_durable(app)

@@ -1,6 +1,7 @@
 import os
+from urllib.parse import unquote, urlsplit
 
-from tests.bench.small_shop import IS_DURABLE
+from tests.bench.small_shop import IS_DURABLE, STAGE
 
 SECRET_KEY = "only for measurements"
 ROOT_URLCONF = "tests.bench.small_shop.urls"
@@ -11,8 +12,20 @@ INSTALLED_APPS = [
         for name in ("admin", "auth", "contenttypes", "sessions", "messages")
     ),
     *(("operations", "locks") if IS_DURABLE else ()),
+    *(("tests.bench.small_shop.catalog",) if STAGE == "new_database" else ()),
 ]
-DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "never opened"}}
+ALLOWED_HOSTS = ["testserver"]
+_database = urlsplit(os.environ["DATABASE_URL"])
+DATABASES = {
+    "default": {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": _database.path[1:],
+        "USER": _database.username,
+        "PASSWORD": unquote(_database.password or ""),
+        "HOST": _database.hostname,
+        "PORT": _database.port,
+    }
+}
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
     "django.contrib.auth.middleware.AuthenticationMiddleware",

@@ -26,8 +26,7 @@ app = Celery("shop", broker=os.environ["BROKER_URL"])
 if TOOL == "sekali":
     from operations.celery import make_durable
 
-    # "declared" is the default, except in 0.17.0, which --against may run.
-    make_durable(app, rerun_lost="declared", keep_arguments="BENCH_KEEP_ARGUMENTS" in os.environ)
+    make_durable(app, keep_arguments="BENCH_KEEP_ARGUMENTS" in os.environ)
 app.conf.worker_send_task_events = "BENCH_EVENTS" in os.environ
 if "BENCH_AS_INSTALLED" not in os.environ:
     app.conf.update(task_ignore_result=True, task_acks_late=True)
