@@ -70,8 +70,8 @@ def _missing() -> list[str]:
         finally:
             database.close()
         # List the files, because Django's loader would import the whole project's migrations. Leave
-        # out squashed migrations, which are recorded under the names that they replace.
+        # out the squashed migration, which is recorded under the names that it replaces.
         files = iter_modules(import_module(module).__path__)
-        names = {each.name for each in files if "_squashed_" not in each.name}
+        names = {each.name for each in files if each.name != "initial_squashed"}
         missing += [f"{app}.{name}" for name in sorted(names - applied)]
     return missing
