@@ -11,12 +11,16 @@ class UserField(models.ForeignKey):
     """Applies ``on_delete`` only to the rows of the user who is deleted.
 
     If each tenant has its own table of users, the same id in another tenant is another person. The
-    column is that of a plain foreign key, and so migrations see one.
+    column is that of a plain foreign key, and so migrations see one. Its constraint refers to the
+    public table, so a user of that table is protected while a tenant's row has the same id.
     """
 
     def __init__(self, to: Any, on_delete: Any, **options: Any) -> None:
         def in_tenant(collector: Any, field: Any, rows: Any, using: str) -> None:
-            on_delete(collector, field, _of_tenant(rows), using)
+            own = of_users_here(rows.model)
+            if own and not tenants.schema() and (other := rows.exclude(own)[:1]):
+                models.PROTECT(collector, field, other, using)
+            on_delete(collector, field, rows.filter(own), using)
 
         # Keep Django from loading the rows only to see whether there are any.
         in_tenant.lazy_sub_objs = True  # type: ignore[attr-defined]
@@ -28,11 +32,19 @@ class UserField(models.ForeignKey):
         return name, "django.db.models.ForeignKey", args, options | {"on_delete": self._on_delete}
 
 
-def _of_tenant(rows: Any) -> Any:
-    if not (tenants.schema() and (tenant := tenants.of_users())):
-        return rows
-    if hasattr(rows.model, "tenant"):
-        return rows.filter(tenant=tenant)
-    if hasattr(rows.model, "scope"):
-        return rows.filter(models.Q(scope=tenant) | models.Q(scope__startswith=f"{tenant}/"))
-    return rows.none()  # the other tables refer to the users of the public schema
+def of_users_here(model: type[models.Model]) -> models.Q:
+    """Return the condition that a row refers to the table of users which this schema sees."""
+    tenant, is_public = tenants.of_users(), not tenants.schema()
+    if tenant is None:
+        return models.Q()
+    if hasattr(model, "tenant"):
+        return _is_empty("tenant") if is_public else models.Q(tenant=tenant)
+    if hasattr(model, "scope"):
+        named = models.Q(scope=tenant) | models.Q(scope__startswith=f"{tenant}/")
+        return named | _is_empty("scope") if is_public else named
+    # The other tables refer to the users of the public schema.
+    return models.Q() if is_public else models.Q(pk__in=[])
+
+
+def _is_empty(column: str) -> models.Q:
+    return models.Q((column, "")) | models.Q((column, None))

@@ -13,6 +13,7 @@ from operations.http import tokens
 from operations.management.author import author_of, user_named
 from operations.models import ApiToken
 from operations.models.api_token import digest
+from operations.models.user_field import of_users_here
 from operations.store.controls import audit
 from sekali.one_line import one_line
 
@@ -54,7 +55,9 @@ class Command(ReportCommand):
         self.stdout.write(token)
 
     def _list(self, username: str | None) -> None:
-        found = ApiToken.objects.select_related("user").order_by("pk")
+        found = (
+            ApiToken.objects.filter(of_users_here(ApiToken)).select_related("user").order_by("pk")
+        )
         if username:
             found = found.filter(user=user_named(username))
         for token in found:
@@ -69,7 +72,8 @@ class Command(ReportCommand):
 
     def _revoke(self, id: int) -> None:
         with transaction.atomic():
-            if not tokens.revoke(id):
+            is_here = ApiToken.objects.filter(of_users_here(ApiToken), pk=id).exists()
+            if not (is_here and tokens.revoke(id)):
                 raise CommandError(
                     f"There is no token {id} to revoke. 'manage.py tokens list' shows all."
                 )

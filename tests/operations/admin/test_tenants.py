@@ -1,13 +1,16 @@
 """A tenant with its own users or permissions reaches no other tenant's work."""
 
 import re
+from contextlib import nullcontext
 from datetime import timedelta
 from uuid import UUID
 
 import pytest
 from django.contrib import admin
 from django.contrib.auth.models import User
+from django.core.management import CommandError, call_command
 from django.db import connection
+from django.db.models import ProtectedError
 
 from operations import operation
 from operations.http import tokens
@@ -67,6 +70,46 @@ def test_deleting_a_user_leaves_the_rows_of_another_tenants_user(settings, apps,
     assert list(ApiToken.objects.values_list("tenant", flat=True)) == left
     assert list(Operation.objects.filter(owner=id).values_list("scope", flat=True)) == left
     User.objects.create(pk=id, username="in the public table")  # for the foreign keys
+
+
+@pytest.mark.parametrize("model", [ApiToken, StoredSchedule, Operation])
+def test_a_public_user_is_deleted_only_once_no_tenants_row_has_the_id(model):
+    user, report = User.objects.create_user("jane"), operation("t.report")(lambda: None)
+    store = {
+        ApiToken: lambda name: issue_in(name, user),
+        StoredSchedule: lambda name: report.using(owner=user).schedule(name, every=timedelta(1)),
+        Operation: lambda _: report.using(owner=user).enqueue(),
+    }[model]
+    for connection.schema_name in "north", "public":
+        store(connection.schema_name)
+    with pytest.raises(ProtectedError):
+        user.delete()
+    connection.schema_name = "north"
+    User.objects.get(pk=user.pk).delete()
+    connection.schema_name = "public"
+    user.save()  # in this test, the schemas share one table
+    own = model.objects.filter(**{"user" if model is ApiToken else "owner": user.pk})
+    assert own.count() == 1
+    user.delete()
+    assert not own.exists()
+
+
+@pytest.mark.parametrize("schema", ["public", "south"])
+@pytest.mark.parametrize("apps", [["django.contrib.auth"], []])
+def test_the_command_reaches_another_schemas_tokens_only_with_shared_users(
+    admin_user, settings, capsys, schema, apps
+):
+    settings.TENANT_APPS = apps
+    for each in "north", schema:
+        issue_in(each, admin_user)
+    other, own = map(str, ApiToken.objects.order_by("pk").values_list("pk", flat=True))
+    call_command("tokens", "list")
+    listed = [line.split()[0] for line in capsys.readouterr().out.splitlines()]
+    assert listed == ([own] if apps else [other, own])
+    call_command("tokens", "revoke", own)
+    with pytest.raises(CommandError, match="no token") if apps else nullcontext():
+        call_command("tokens", "revoke", other)
+    assert ApiToken.objects.filter(revoked_at=None).count() == len(apps)
 
 
 def issue_in(schema, user):
