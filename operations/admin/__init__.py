@@ -2,7 +2,7 @@
 
 Start with ``overview``, the first page, or with ``operations``, the list and the page of calls.
 ``pages`` and ``read_only`` have the base classes, and ``navigation`` the menu. The HTML is in
-``operations/templates``.
+``operations/templates/admin``, the only folder that some projects leave to Django's own engine.
 """
 
 from operations.admin.navigation import name_models

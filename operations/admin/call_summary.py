@@ -1,6 +1,6 @@
 """The summary on a call's page: why the call waits or has ended, and what an operator can do.
 
-``operations/situation.html`` shows these values.
+``situation.html`` shows these values.
 """
 
 from typing import Any

@@ -1,4 +1,4 @@
-"""Bar charts for ``operations/charts.html``. Positions are percentages, so they fit any width."""
+"""Bar charts for ``charts.html``. Positions are percentages, so they fit any width."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence

@@ -1,12 +1,15 @@
 """The Content-Security-Policy of the admin."""
 
 import re
+from copy import deepcopy
 
 import pytest
 from django.apps import apps
 from django.contrib import admin
 from django.contrib.auth.models import User
+from django.middleware.csp import get_nonce
 from django.test import Client
+from django.utils.csp import CSP
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
@@ -34,3 +37,20 @@ def test_no_page_needs_what_the_policy_forbids() -> None:
         assert "default-src 'self'" in answer["Content-Security-Policy"]
         assert BLOCKED.findall(answer.content.decode()) == [], page
     assert "Content-Security-Policy" not in client.get("/api/docs")
+
+
+@pytest.mark.usefixtures("locks")
+def test_each_script_and_stylesheet_has_the_nonce(chief, settings):
+    settings.MIDDLEWARE = [
+        "django.middleware.csp.ContentSecurityPolicyMiddleware",
+        *settings.MIDDLEWARE,
+    ]
+    (engine,) = deepcopy(settings.TEMPLATES)
+    engine["OPTIONS"]["context_processors"].append("django.template.context_processors.csp")
+    settings.TEMPLATES = [engine]
+    settings.SECURE_CSP = {"script-src": [CSP.NONCE], "style-src": [CSP.NONCE]}
+    pages = "operations/overview/", "operations/operation/", "locks/leaserow/"
+    for page in map(chief.get, (f"/admin/{each}" for each in pages)):
+        ours = re.findall(r"<(?:script|link)[^>]*/static/(?:operations|locks)/[^>]*>", page.text)
+        nonces = {"".join(re.findall('nonce="(.+?)"', tag)) for tag in ours}
+        assert nonces == {str(get_nonce(page.wsgi_request))}

@@ -1,6 +1,9 @@
 """Projects bring their own admin theme, and subclass our pages."""
 
+from pathlib import Path
+
 import pytest
+from django.apps import apps
 from django.contrib import admin
 from django.contrib.auth.models import User
 
@@ -25,6 +28,13 @@ def test_a_theme_needs_no_block_named_responsive(chief, settings, tmp_path):
     for address in ("worker/", "operation/", "kindcontrol/scripted.local/change/"):
         page = chief.get(f"/admin/operations/{address}").text
         assert [page.count(text) for text in ("Themed", "pages.css", "follow.js")] == [1, 1, 1]
+
+
+def test_another_engine_may_take_every_template_outside_the_admin():
+    """django-jinja is often set up like this. Its engine could not parse our templates."""
+    for app in "operations", "locks":
+        root = Path(apps.get_app_config(app).path, "templates")
+        assert [each.name for each in root.iterdir()] == ["admin"]
 
 
 def test_every_list_takes_extra_context(request_of_chief):

@@ -509,7 +509,7 @@ def test_the_admin_and_the_command_say_that_calls_wait_for_their_key(capsys):
     def reports():
         call_command("sekali", "tasks", "list")
         (health,) = (each for each in examine_kinds() if each.status.kind == KIND)
-        page = render_to_string("operations/kind_state.html", {"kind": health})
+        page = render_to_string("admin/operations/kind_state.html", {"kind": health})
         return page, capsys.readouterr().out
 
     many(declare(rate="1/h", rate_key="{account}"), "aa")
