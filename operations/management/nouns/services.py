@@ -13,6 +13,7 @@ from django.template.defaultfilters import pluralize
 from operations import dependencies
 from operations.dependencies import DependencyStatus, SharedStateUnavailable
 from operations.management.author import add_author_arguments, author_of
+from operations.management.single_value import SingleValue
 from operations.management.verb_command import VerbCommand
 from operations.observability.durations import duration
 from operations.operators.controls import breakers
@@ -35,7 +36,8 @@ class Command(VerbCommand):
         if self.verb == "release":
             add = parser.add_mutually_exclusive_group().add_argument
             add("value", nargs="?", default="", help="The value of per, if it has one.")
-            add("--hold", type=int, help="The number in the list, for a hidden value.")
+            hint = "The number in the list, for a hidden value."
+            add("--hold", type=int, action=SingleValue, help=hint)
         add_author_arguments(parser, reason_required=True)
 
     def handle(self, *_: Any, **options: Any) -> None:

@@ -64,7 +64,7 @@ def release(name: str, which: int | str, author: Author, reason: str) -> str:
     """Release a held value, and return a sentence that says what has happened.
 
     :param which: see ``held_values.release``
-    :raises ValueError: the reason is empty
+    :raises ValueError: the reason is empty, or the value is not held
     """
     with transaction.atomic():
         id = held_values.release(name, which)
@@ -72,7 +72,7 @@ def release(name: str, which: int | str, author: Author, reason: str) -> str:
         if id is None and isinstance(which, str) and (line := which.rstrip("\r\n")):
             id = held_values.release(name, line)
         if id is None:
-            return f"{name} does not hold these calls. Nothing was changed."
+            raise ValueError(f"{name} does not hold these calls. Nothing was changed.")
         audit.record(author, RELEASE, subject_of(name), reason=reason, before=_identified(name, id))
     return f"Released the held calls of {name}."
 

@@ -8,6 +8,8 @@ from django.core.management import CommandError
 
 from operations import testing
 from operations.models import DeadLetter, Operation, ReplayRun
+from operations.operators.bulk_actions import letter_filter
+from operations.operators.bulk_actions.filter_fields import InvalidFilter
 from tests.lab.commands import command as manage
 from tests.operations.celery.tasks.console_tasks import CANCEL, push
 from tests.operations.operators.requests.rows import failed
@@ -88,6 +90,17 @@ def test_other_text_selects_no_dead_letter(letters, admin_client, text, word):
     page = admin_client.get(f"{LETTERS}decide/", {"action": "discard", "id": text})
     assert (page.status_code, "is not the id of a dead letter" in page.text) == (400, True)
     assert not ReplayRun.objects.exists()
+
+
+@pytest.mark.parametrize("text", ["1,234\n1,235", "1234,3\r\n1235,2", "1,234, 1,235"])
+def test_a_column_with_commas_between_digits_is_refused(letters, admin_client, text):
+    with pytest.raises(CommandError, match="comma between digits"):
+        manage("sekali", "dead-letters", "discard", text, "--reason=r")
+    for page in admin_client.get(LETTERS, {"q": text}), admin_client.get(LETTERS, {"id": text}):
+        assert (page.status_code, "comma between digits" in page.text) == (400, True)
+    with pytest.raises(InvalidFilter):  # as the REST API reads it
+        letter_filter.parse({"id": text})
+    assert letter_filter.parse({"id": "1,234"}).id == (1, 234)
 
 
 @pytest.mark.parametrize("verb", ["show", "replay", "discard --reason=r", "edit --reason=r"])

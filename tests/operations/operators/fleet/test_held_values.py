@@ -87,7 +87,11 @@ def test_the_command_releases_one_value(service, by_value):
 def test_a_pasted_value_is_released_without_its_line_end(service):
     service.held(JOBS, waiting=2)
     service.responses.clear()
-    call_command("sekali", "services", "release", "crm", "\n", "--reason=Back")
+    for unknown in "\n", "ANN", "--hold=999999":
+        with pytest.raises(CommandError, match="does not hold these calls"):
+            call_command("sekali", "services", "release", "crm", unknown, "--reason=Back")
+    with pytest.raises(CommandError, match="only once"):
+        call_command("sekali", "services", "release", "crm", "--hold=1", "--hold=2", "--reason=r")
     assert service.work() == []
     call_command("sekali", "services", "release", "crm", "ann\r\n", "--reason=Back")
     assert service.work() == ["ann"] * 2
