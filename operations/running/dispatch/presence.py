@@ -28,7 +28,7 @@ from typing import NamedTuple
 
 from django.db import Error, connection
 
-from operations.observability import logs, traces
+from operations.observability import claim_failures, logs, traces
 from operations.store.accepting import deployments
 from operations.store.database import (
     Row,
@@ -101,14 +101,14 @@ WITH unlocked AS (
 )
 INSERT INTO operations_node (
     id, name, role, deployment, serves_all, queues, pool, capacity, abilities, dispatches,
-    started_at, seen_at, in_line_since, steady_since
+    started_at, seen_at, in_line_since, steady_since, claim_error
 )
 SELECT %(id)s, %(name)s, %(role)s, %(deployment)s, %(serves_all)s, %(queues)s, %(pool)s,
     %(capacity)s, %(abilities)s, ahead = 0 AND %(abilities)s <> '[]',
-    statement_timestamp(), statement_timestamp(), in_line_since, steady_since
+    statement_timestamp(), statement_timestamp(), in_line_since, steady_since, %(claim_error)s
 FROM times, place
 ON CONFLICT (id) DO UPDATE
-SET queues = excluded.queues, capacity = excluded.capacity,
+SET queues = excluded.queues, capacity = excluded.capacity, claim_error = excluded.claim_error,
     abilities = excluded.abilities, dispatches = excluded.dispatches, seen_at = excluded.seen_at,
     in_line_since = excluded.in_line_since, steady_since = excluded.steady_since
 RETURNING dispatches, (SELECT ahead FROM place), steady_since <= {_AGO} %(ttl)s AS is_steady,
@@ -267,6 +267,7 @@ class Presence:
             "queues": json.dumps(sorted(offer.queues)),
             "pool": offer.pool,
             "capacity": offer.capacity,
+            "claim_error": claim_failures.lasting(),
             "abilities": json.dumps(sorted(abilities)),
             "was_cut_off": self._outages != self._recorded_outages,
             "steps_back": self._steps_back or is_held_up,
@@ -285,6 +286,7 @@ class Presence:
             connection.close()
         if is_outage(error):
             self.note_outage()
+            claim_failures.forget()  # the outage explains them, and they may end with it
         else:
             # After any other error, such as a missing grant on this table, dispatch anyway. It is
             # better that all nodes dispatch than none.

@@ -43,8 +43,6 @@ class Check(NamedTuple):
     admin_list: str | None = None
     #: The badge of each task that a finding names, for problems that ``KindHealth`` doesn't see.
     symptom: str = ""
-    #: What ``doctor`` prints after "ok", if the check's name would promise too much.
-    ok_text: str = ""
 
 
 CHECKS = {
@@ -77,12 +75,7 @@ CHECKS = {
     "operations": Check(work.check_operations),
     "locked calls": Check(blocked.check_locked_calls),
     "claims": Check(work.check_claims),
-    "time limits": Check(
-        work.check_time_limits,
-        admin_list="worker",
-        symptom="over time limit",
-        ok_text="no attempt is overdue",
-    ),
+    "time limits": Check(work.check_time_limits, admin_list="worker", symptom="over time limit"),
     "hanging tasks": Check(
         fleet.check_hanging, notify_after=0, admin_list="worker", symptom="hanging"
     ),

@@ -130,7 +130,7 @@ def test_worker_and_doctor_explain_a_kind_in_a_module_that_workers_do_not_import
 
     module = "tests.operations.celery.pulling.guest.emails"
     worker = start(stack)
-    assert "ok       unknown kinds" in report()
+    assert "unknown kinds" not in report()
     django(stack, "shell", "-c", f"from {module} import welcome; welcome.enqueue()")
     wait_until(lambda: "kind_unknown" in worker.output())
     for output in (worker.output(), report()):

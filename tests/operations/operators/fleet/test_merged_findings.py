@@ -72,7 +72,8 @@ def test_missing_workers_are_one_problem_but_json_has_every_check(mail_task, chi
     report, text = json.loads(doctor("--json")), doctor()
     for check in ("workers", "unserved queues", "dispatcher", "operations"):
         assert report[check][0].keys() == {"problem", "action", "runbook", "advice"}
-        assert f"ok       {check}" not in text
+    passed = sum(not found for _, found in examine())
+    assert re.findall("(?m)^ok +(.*)", text) == [f"{passed} of {len(report)} checks"]
 
 
 def test_advice_that_stands_for_a_problem_is_a_problem(mail_task, worker, chief):

@@ -69,8 +69,8 @@ def test_a_call_that_has_run_is_not_said_never_to_have_begun(mail_task, has_run,
 
 
 @pytest.mark.usefixtures("locks", "cache_server")
-def test_doctor_does_not_approve_of_time_limits_that_nobody_has_set(mail_task):
-    assert "ok       no attempt is overdue" in command("doctor")
+def test_only_the_json_of_doctor_names_a_check_that_has_found_nothing(mail_task):
+    assert "time limits" not in command("doctor")
     assert json.loads(command("doctor", "--json"))["time limits"] == []
 
 
