@@ -24,7 +24,8 @@ _TABS = {
     "Services": ["service"],
     "Schedules": ["schedule"],
     "Queues and workers": ["queue", "worker"],
-    "Audit log": ["auditentry", "replayrun"],
+    "Bulk actions": ["replayrun"],
+    "Audit log": ["auditentry"],
 }
 
 
@@ -49,7 +50,7 @@ def name_models() -> None:
 
 
 def links(path: str, available_apps: list[dict[str, Any]]) -> dict[str, list[Link]]:
-    """Return the tabs that the user may open and, on a list, the lists that share its tab."""
+    """Return the tabs that the user may open and the two lists of queues and workers."""
     path = path.replace("/storedschedule/", "/schedule/")
     allowed = {
         model["object_name"].lower(): Link(url, model["name"], path.startswith(url))
@@ -60,12 +61,12 @@ def links(path: str, available_apps: list[dict[str, Any]]) -> dict[str, list[Lin
     }
     if "requests" in allowed and not (allowed["requests"].is_current or _has_requests()):
         del allowed["requests"]
-    tabs, siblings = [], []
+    tabs = []
     for label, models in _TABS.items():
         if pages := [allowed[model] for model in models if model in allowed]:
             tabs.append(Link(pages[0].url, label, any(page.is_current for page in pages)))
-            if len(pages) > 1 and any(page.url == path for page in pages):
-                siblings = pages
+    lists = [allowed[model] for model in ("queue", "worker") if model in allowed]
+    siblings = lists if any(page.url == path for page in lists) else []
     return {"sections": tabs, "subsections": siblings}
 
 

@@ -119,6 +119,6 @@ def with_type(value: Any, field: Any = None) -> str:
     if field and value not in (None, HIDDEN):
         with suppress(drf.ValidationError, forms.ValidationError, *MISMATCH):
             received = field.to_internal_value(value)
-    if type(received) in FROM_TEXT or value == HIDDEN:
+    if type(received) in FROM_TEXT or value in (None, HIDDEN):
         return printed(received)  # the printed form already has the type, as in Decimal("1")
     return f"{printed(value)} ({type(received).__name__})"

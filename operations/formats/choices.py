@@ -85,6 +85,10 @@ class ItemState(models.TextChoices):
     #: The bulk action has acted on the item, and the call has not ended yet.
     IN_PROGRESS = "in_progress"
     SUCCEEDED = "succeeded"
+    #: The replayed call has ended as ``failed``, which needs no dead letter.
+    REFUSED = "refused"
+    #: The work is due later, and the bulk action doesn't wait for it.
+    POSTPONED = "postponed"
     #: The replayed call is dead again, and has a new dead letter.
     FAILED = "failed"
     #: Nothing was done. The item's note says why.

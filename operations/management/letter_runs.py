@@ -41,9 +41,9 @@ def write_preview(
         command.stdout.write(
             f"{found.with_effects} ha{pluralize(found.with_effects, 's,ve')} had effects"
         )
-    if found.unknown_effects:
-        are = pluralize(found.unknown_effects, "is,are")
-        command.stdout.write(f"{found.unknown_effects} {are} not atomic, and may have had effects")
+    if found.warned_effects:
+        are = pluralize(found.warned_effects, "is,are")
+        command.stdout.write(f"{found.warned_effects} {are} not atomic, and may have had effects")
     expected = status_text.after_replay(letters.letters()) if action == RunAction.REPLAY else ()
     for sentence in (*found.warnings, *expected):
         command.stdout.write(one_line(sentence))

@@ -37,15 +37,17 @@ def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> N
         return
     for run in runs:
         why = f" ({run.pause_reason})" if run.pause_reason else ""
-        found = stored.count_uncollected(run)
+        found = stored.uncollected(run).count()
         action = ACTIONS[run.action]
         what = action.unit + pluralize(run.total + found)
         what += " so far" if action.unit == "call" and not run.collected else ""
+        rare = {"refused": run.refused, "postponed": run.postponed}
+        others = "".join(f", {count} {state}" for state, count in rare.items() if count)
         out.write(
             f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} {what}: "
             f"{run.waiting + found} waiting, {run.in_progress} in progress, "
             f"{run.succeeded} succeeded, {run.failed} {action.failed}, "
-            f"{run.skipped} skipped\t{one_line(run.author_name)}"
+            f"{run.skipped} skipped{others}\t{one_line(run.author_name)}"
         )
 
 
@@ -105,7 +107,7 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
     """
     step, since = run.advanced_at, time.monotonic()
     has_told = False
-    total = run.total + stored.count_uncollected(run)
+    total = run.total + stored.uncollected(run).count()
     unit = ACTIONS[run.action].unit
     # With disable=None, tqdm shows the progress bar only on a terminal.
     with tqdm(desc=str(run), total=total, unit=unit, disable=None) as bar:
@@ -115,7 +117,7 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
             time.sleep(HELPING_INTERVAL if helping else INTERVAL)
             run.refresh_from_db()
             bar.total = max(run.total, 0 if run.collected else total)
-            bar.n = run.succeeded + run.failed + run.skipped
+            bar.n = run.total - run.waiting - run.in_progress
             bar.set_postfix(failed=run.failed, skipped=run.skipped)
             if not has_told and (why := shortfall(run)):
                 bar.write(why, sys.stderr)

@@ -93,4 +93,4 @@ class DeadLetter(PinnedModel):
         ]
 
     def __str__(self) -> str:
-        return f"{self.category} {self.kind} {self.operation_id or self.queue}"
+        return f"Dead letter {self.pk}"

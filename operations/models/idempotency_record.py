@@ -6,6 +6,7 @@ from django.conf import settings
 from django.db import models
 from django.db.models import Q
 
+from operations.formats import celery_kinds
 from operations.models.array_field import ArrayField
 from operations.models.operation import Operation
 from operations.models.user_field import UserField
@@ -60,4 +61,4 @@ class IdempotencyRecord(PinnedModel):
         ]
 
     def __str__(self) -> str:
-        return f"{self.kind} {self.key}"
+        return f"{celery_kinds.task_name(self.kind)} {self.key}"

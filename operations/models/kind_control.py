@@ -6,6 +6,7 @@ from django.db import models
 from django.db.models import Q
 from django.db.models.functions import Now
 
+from operations.formats import celery_kinds
 from operations.formats.celery_kinds import QUEUE_CONTROL
 from operations.models.array_field import ArrayField
 from sekali.pinned_model import PinnedModel
@@ -86,7 +87,7 @@ class KindControl(PinnedModel):
         ]
 
     def __str__(self) -> str:
-        return self.kind
+        return celery_kinds.task_name(self.kind)
 
     @property
     def queue(self) -> str:

@@ -6,6 +6,7 @@ from django.conf import settings
 from django.db import models
 from django.db.models.functions import Now
 
+from operations.formats import celery_kinds
 from operations.models.user_field import UserField
 from sekali.pinned_model import PinnedModel
 
@@ -42,4 +43,4 @@ class OwnerQuota(PinnedModel):
         ]
 
     def __str__(self) -> str:
-        return f"{self.kind} of {self.owner_id}"
+        return f"{celery_kinds.task_name(self.kind)} of {self.owner_id}"

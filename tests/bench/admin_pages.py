@@ -141,7 +141,7 @@ def pages(rows):
         "kindcontrol/",
         *(f"kindcontrol/scripted.local/change/?period={name}" for name in ("hour", "day", "week")),
         *(f"idempotencyrecord/{page}" for page in ("", "?q=key-77", "1/change/")),
-        *(f"auditentry/{page}" for page in ("", "?q=missing", "?action=none", "1/change/")),
+        *(f"auditentry/{page}" for page in ("", "?q=missing", "1/change/")),
         *("replayrun/", "replayrun/1/change/", "worker/", "schedule/", "apitoken/", "ownerquota/"),
     ]
 

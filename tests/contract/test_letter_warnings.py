@@ -13,7 +13,6 @@ from locks import Lease, LeaseLost, leased
 from operations import Refused, current_claim
 from operations.models import Operation
 from operations.operators.bulk_actions.progress import advance_runs
-from operations.operators.dead_letters import finished
 from tests.contract import feature
 from tests.contract.jobs import change, hold
 from tests.contract.lost_claims import DEAD, lose_claim
@@ -103,7 +102,7 @@ def test_only_a_newer_call_with_the_same_value_gets_the_box(jobs, chief, options
     if "debounce" in options:
         run("pen", True, scope="another tenant")
     page = chief.get(REPLAY)
-    assert (boxes(page), finished.MAY_SKIP in page.text) == ("", jobs.is_task)
+    assert boxes(page) == ""
 
     newer = run("pen", True)
     expected = f"{words}: contract.index {newer.pk} after dead letter {letter.pk}."

@@ -77,7 +77,7 @@ def test_each_page_of_a_replay_speaks_of_one_call(jobs, chief, die, errors, erro
     says(chief, preview, "ValueError: no address")
     page = submit(chief, preview)
     says(chief, page, "you can still undo it")
-    says(chief, page, f"chief started the replay of dead letter {letter.pk}.")
+    says(chief, page, f"chief decided to replay dead letter {letter.pk}.")
     assert submit(chief, preview) == page
     says(chief, page, "has already started an identical replay")
 

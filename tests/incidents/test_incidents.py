@@ -52,7 +52,7 @@ def test_what_happened_for_a_customer(shop, page):
     expect(page.locator("ins")).to_have_text(['"ada@example.com" (str)'])
     assert "open-sesame" not in page.content()
     look(page, "edit")
-    click(page, "Replay with this payload")
+    click(page, "Replay with these arguments")
     assert succeeds(shop, failed) == "{'sent_to': 'ada@example.com'}"
     assert "open-sesame" in shop.do(f"print(Operation.objects.get(pk={failed!r}).payload)")
 

@@ -22,7 +22,7 @@ from operations.operators.bulk_actions import runs
 from operations.operators.bulk_actions.runs import WrongState
 
 #: The columns that this command can change.
-_CONTROLS = "state", "rate", "pause_reason", "succeeded_before", "failed_before"
+_CONTROLS = "state", "rate", "pause_reason", "succeeded_before", "refused_before", "failed_before"
 
 
 class Command(VerbCommand):

@@ -22,6 +22,7 @@ The other modules serve that path:
 ``interventions``        cancels calls, runs them now, or signals them
 ``run_again``            makes an ended call again
 ``repeated_steps``       names the finished steps that such a call repeats
+``waiting_decisions``    finds the replay or discard that is yet to act on a dead letter
 ``holds``                tells what a bulk action has to wait for
 ``pause_causes``         stores why a bulk action is paused
 ``followed_operations``  tells what becomes of the calls that a bulk action has started

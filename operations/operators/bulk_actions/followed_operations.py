@@ -21,9 +21,6 @@ from operations.store.ending.wait_reasons import (
 )
 from sekali.database import sql_cursor
 
-#: The note for an item whose new call starts later. The bulk action doesn't wait for that call.
-SCHEDULED = "It is scheduled again."
-
 
 @dataclass(frozen=True)
 class Progress:
@@ -33,56 +30,54 @@ class Progress:
     :param open: how many calls have not ended
     :param queued: how many open calls wait for a worker or a limit, and not for their resource
     :param begun: how many calls have begun an attempt since the last step
-    :param scheduled: how many calls count as succeeded although they are only scheduled for later
     """
 
     ended: Counter[str] = field(default_factory=Counter)
     open: int = 0
     queued: int = 0
     begun: int = 0
-    scheduled: int = 0
 
 
 #: Updates each item in progress from the state of its call, and counts the items. An item has
 #: failed if its call has a newer dead letter, even a closed one. A refused (``failed``) call counts
-#: as a success after a replay, but as a failure after "run again".
+#: as a failure after "run again". With the code ``retried`` it is no refusal, since its work goes
+#: on in another call.
 #:
 #: The undo of a cancel doesn't wait for a call whose first attempt is held back by its start time,
 #: debounce or rate. Such calls would fill the trial batch, and the others would be restored late.
 _FOLLOW = f"""
 WITH seen AS (
-    SELECT item.id, o.asleep, o.state = 'cancelled' AS is_cancelled,
-        o.state = 'pending' AS is_pending,
+    SELECT item.id, o.state AS call_state,
         o.state = 'pending' AND {NEEDS_WORKER_OR_LIMIT} AS queued,
         o.started_at > %(last_step)s AS begun,
         CASE
             WHEN EXISTS (SELECT 1 FROM operations_deadletter AS later WHERE {IS_LATER_LETTER})
                 THEN 'failed'
+            WHEN o.state = 'failed' AND o.error ->> 'code' = 'retried' THEN 'postponed'
             WHEN o.state = ANY(%(failing_states)s::text[]) THEN 'failed'
             WHEN o.state = 'cancelled' THEN 'skipped'
-            WHEN o.id IS NULL OR o.state IN ('done', 'failed') THEN 'succeeded'
+            WHEN o.state = 'failed' THEN 'refused'
+            WHEN o.id IS NULL OR o.state = 'done' THEN 'succeeded'
             WHEN o.state = 'pending' AND {condition("blocked")} THEN 'skipped'
             WHEN %(undoes_cancel)s AND o.state = 'pending' AND o.epoch IS NULL
-                AND ({NOT_DUE} OR {RATE_IS_USED_UP}) THEN 'succeeded'
+                AND ({NOT_DUE} OR {RATE_IS_USED_UP}) THEN 'postponed'
             WHEN {condition("scheduled")}
-                AND o.not_before > statement_timestamp() + interval '10 minutes'
-                THEN CASE WHEN o.epoch IS NULL AND o.run_after IS NOT NULL
-                    THEN 'succeeded' ELSE 'skipped' END
+                AND o.not_before > statement_timestamp() + interval '10 minutes' THEN 'postponed'
         END AS state
     FROM operations_replayitem AS item LEFT JOIN operations_operation AS o ON o.id = item.operation
     WHERE item.run_id = %(run)s AND item.state = 'in_progress'
 ), ended AS (
     UPDATE operations_replayitem AS item
     SET state = seen.state, note = CASE
-        WHEN seen.is_cancelled THEN %(it_is)s || ', but has then expired or been cancelled.'
-        WHEN seen.state = 'succeeded' AND seen.is_pending THEN %(scheduled)s
+        WHEN call_state = 'cancelled' THEN %(it_is)s || ', but has then expired or been cancelled.'
+        WHEN seen.state = 'postponed' THEN CASE WHEN call_state = 'failed'
+            THEN 'Its retry runs as another call.' ELSE %(it_is)s || ', and is due later.' END
+        WHEN call_state = 'failed' THEN 'It was refused.'
         WHEN seen.state <> 'skipped' THEN ''
-        WHEN seen.asleep THEN %(it_is)s || ', and now in a long wait that the run does not follow.'
-        ELSE %(it_is)s || ', but waits for a decision about an earlier dead operation.' END
+        ELSE %(it_is)s || ', but waits for a decision about an earlier dead call.' END
     FROM seen WHERE item.id = seen.id AND seen.state IS NOT NULL
 )
-SELECT coalesce(state, ''), count(*), count(*) FILTER (WHERE is_pending),
-    count(*) FILTER (WHERE queued), count(*) FILTER (WHERE begun)
+SELECT coalesce(state, ''), count(*), count(*) FILTER (WHERE queued), count(*) FILTER (WHERE begun)
 FROM seen GROUP BY state
 """
 
@@ -97,7 +92,6 @@ def follow(run: ReplayRun) -> Progress:
         "run": run.pk,
         "failing_states": list(action.failing_states),
         "it_is": f"It is {action.acted}",
-        "scheduled": SCHEDULED,
         "last_step": run.advanced_at,
         "blockable_kinds": registry.blockable(),
         "undoes_cancel": undoes_cancel(run),
@@ -106,12 +100,10 @@ def follow(run: ReplayRun) -> Progress:
     with sql_cursor() as cursor:
         cursor.execute(_FOLLOW, parameters)
         rows = {state: counts for state, *counts in cursor.fetchall()}
-    still_open, _, queued, _ = rows.get("", (0, 0, 0, 0))
-    _, scheduled, _, _ = rows.get("succeeded", (0, 0, 0, 0))
+    still_open, queued, _ = rows.get("", (0, 0, 0))
     return Progress(
         ended=Counter({state: count for state, (count, *_) in rows.items() if state}),
         open=still_open,
         queued=queued,
         begun=sum(begun for *_, begun in rows.values()),
-        scheduled=scheduled,
     )

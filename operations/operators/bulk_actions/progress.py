@@ -25,7 +25,7 @@ from operations.observability import logs
 from operations.observability.crashpoints import crash_point
 from operations.operators.bulk_actions import holds, plan, stored
 from operations.operators.bulk_actions.actions import ACTIONS, Action, unexpected
-from operations.operators.bulk_actions.followed_operations import SCHEDULED, follow
+from operations.operators.bulk_actions.followed_operations import follow
 from operations.operators.bulk_actions.pause_causes import Cause
 from operations.operators.bulk_actions.query import Item
 from operations.running.dispatch import helper_threads
@@ -154,16 +154,13 @@ def _make_step(id: int) -> bool:
 def _advance(run: ReplayRun, now: datetime) -> None:
     progress = follow(run)
     run.in_progress = progress.open
-    run.succeeded += progress.ended[ItemState.SUCCEEDED]
-    # Keep calls that are only scheduled out of the recent successes. They haven't run, so they must
-    # not count for the canary (the trial batch) or the failure limit.
-    run.succeeded_before += progress.scheduled
-    run.failed += progress.ended[ItemState.FAILED]
-    run.skipped += progress.ended[ItemState.SKIPPED]
+    for state, count in progress.ended.items():
+        setattr(run, state, getattr(run, state) + count)
     holds.end_wait(run)
     if run.state != RunState.RUNNING:
         return
     action = ACTIONS[run.action](stored.selection_of(run))
+    action.digest = run.digest
     if not run.collected and action.selection.letters:
         # Collect all dead letters before acting on any. They are handled in the order of their
         # calls, which differs from the order in which they were created.
@@ -178,9 +175,8 @@ def _advance(run: ReplayRun, now: datetime) -> None:
     elif run.starts_at <= now:
         seconds = (now - max(run.advanced_at, run.starts_at)).total_seconds()
         run.tokens = refilled(run.tokens, run.rate, seconds)
-        if _too_many_fail(run):
-            succeeded, failed = _recent(run)
-            _pause(run, Cause(f"{failed} of {succeeded + failed} {action.failures}."))
+        if why := _bad_results(run, action):
+            _pause(run, Cause(why))
         else:
             queue = max(QUEUED, 2 * progress.begun) - progress.queued
             is_fresh = (now - run.advanced_at).total_seconds() < NEWER_VERSION
@@ -204,32 +200,31 @@ def _collect_calls(run: ReplayRun, action: Action) -> None:
         plan.collect(run, action, CALLS_AT_ONCE, deadline)
 
 
-def _recent(run: ReplayRun) -> tuple[int, int]:
-    """Return how many items have succeeded and failed since the start or the last resume."""
-    return run.succeeded - run.succeeded_before, run.failed - run.failed_before
+def recent(run: ReplayRun) -> tuple[int, int, int]:
+    """Count the succeeded, refused and failed items since the start or the last resume."""
+    succeeded, refused = run.succeeded - run.succeeded_before, run.refused - run.refused_before
+    return succeeded, refused, run.failed - run.failed_before
 
 
 def shortfall(run: ReplayRun, *, noun: str = "run") -> str:
     """Return a note on a bulk action's progress for the operator, or ``""``.
 
-    The note says why the bulk action is waiting or slow, or how many of the calls that it counts as
-    succeeded have yet to end.
+    The note says why the bulk action is waiting or slow, or how many of the calls that it has
+    cancelled have yet to end.
 
     :param noun: the note's word for a bulk action.
     """
     if holds.goes_on_by_itself(run):
         end = "that pause ends" if stored.awaited_kind(run) else "the breaker allows calls again"
         return f"The {noun} goes on by itself when {end}."
-    if run.action == BulkAction.RUN_AGAIN and run.finished_at:
-        return _about_scheduled(run)
     if run.action == BulkAction.CANCEL:
         cancelled = Operation.objects.filter(stored.has_succeeded_in(run))
         asked = cancelled.filter(UNFINISHED, cancel_requested=True)
         count = asked.count() if run.finished_at else 0
         return f"{count:,} had started, and have yet to end in a worker." if count else ""
     if run.state != RunState.RUNNING or not run.waiting:
-        return _about_scheduled(run) if stored.undoes_cancel(run) else ""
-    is_under_way = sum(_recent(run)) >= max(1, run.canary)
+        return ""
+    is_under_way = sum(recent(run)) >= max(1, run.canary)
     is_slow = run.advanced_at - run.starts_at > SLOW_START
     if not is_under_way and is_slow and run.in_progress and not _room(run, QUEUED):
         return (
@@ -244,20 +239,16 @@ def shortfall(run: ReplayRun, *, noun: str = "run") -> str:
     return ""
 
 
-def _about_scheduled(run: ReplayRun) -> str:
-    """Return a note on the calls that count as succeeded without having run, or ``""``."""
-    count = run.items.filter(state=ItemState.SUCCEEDED, note=SCHEDULED).count()
-    note = f"Scheduled again for later, and counted as succeeded: {count:,}."
-    if stored.undoes_cancel(run):
-        note += " Those calls had not started, because of their start time, debounce or rate."
-    return note if count else ""
-
-
-def _too_many_fail(run: ReplayRun) -> bool:
-    succeeded, failed = _recent(run)
-    ended = succeeded + failed
+def _bad_results(run: ReplayRun, action: Action) -> str:
+    """Return why the recent results must pause the bulk action, or ``""``."""
+    succeeded, refused, failed = recent(run)
+    ended = succeeded + refused + failed
     sample = min(SMALLEST_SAMPLE, run.canary or SMALLEST_SAMPLE)
-    return ended >= sample and failed > run.failure_limit * ended
+    if ended >= sample and failed > run.failure_limit * ended:
+        return f"{failed} of {ended} {action.failures}."
+    if ended >= run.canary > 0 and refused and not succeeded:
+        return f"{refused} of {ended} calls were refused, and none has succeeded."
+    return ""
 
 
 def _room(run: ReplayRun, queue: int) -> int:
@@ -266,7 +257,7 @@ def _room(run: ReplayRun, queue: int) -> int:
     :param queue: how many calls it may add to the queue
     """
     room = min(WINDOW - run.in_progress, queue)
-    ended = sum(_recent(run))
+    ended = sum(recent(run))
     if ended < run.canary:
         room = min(room, run.canary - ended - run.in_progress)
     return max(0, room)
@@ -274,7 +265,8 @@ def _room(run: ReplayRun, queue: int) -> int:
 
 def _started(run: ReplayRun) -> int:
     """Return how many calls the bulk action has started. A discard starts only compensations."""
-    return run.in_progress + (run.succeeded if run.action != RunAction.DISCARD else 0)
+    ended = run.succeeded + run.refused + run.postponed
+    return run.in_progress + (ended if run.action != RunAction.DISCARD else 0)
 
 
 def _apply_without_pace(run: ReplayRun, action: Action) -> None:

@@ -35,6 +35,8 @@ class RunRepresentation(serializers.Serializer[Any]):
     waiting = serializers.IntegerField()
     in_progress = serializers.IntegerField()
     succeeded = serializers.IntegerField()
+    refused = serializers.IntegerField()
+    postponed = serializers.IntegerField(help_text="Due later. The run does not wait for them.")
     failed = serializers.IntegerField(help_text="Failed again, and have a new dead letter.")
     skipped = serializers.IntegerField()
     created_at = serializers.DateTimeField()
@@ -49,8 +51,10 @@ class RunRepresentation(serializers.Serializer[Any]):
 class ResultRepresentation(serializers.Serializer[Any]):
     """Dead letters of a run that have not succeeded, for one reason."""
 
-    state = serializers.CharField(help_text="``failed`` or ``skipped``.")
-    why = serializers.CharField(help_text="The new error, or why they were skipped.")
+    state = serializers.CharField(
+        help_text="``failed``, ``postponed``, ``refused`` or ``skipped``."
+    )
+    why = serializers.CharField(help_text="The new error, or what else has happened.")
     number = serializers.IntegerField()
     example = serializers.IntegerField(help_text="One of these dead letters.")
     group = serializers.CharField(help_text="The signature of the new ones.")

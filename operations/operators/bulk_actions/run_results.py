@@ -1,4 +1,4 @@
-"""Counts, by cause, the calls or dead letters that a bulk action skipped or that failed in it."""
+"""Counts, by cause, the calls or dead letters that have not succeeded in a bulk action."""
 
 from typing import NamedTuple
 
@@ -16,8 +16,8 @@ SHOWN = 10
 class Result(NamedTuple):
     """One cause for which calls or dead letters of a bulk action have not succeeded.
 
-    :param state: ``failed`` or ``skipped``
-    :param why: the error of the new dead letters, or the reason for skipping
+    :param state: ``failed``, ``postponed``, ``refused`` or ``skipped``
+    :param why: the error of the new dead letters, or else the note on the items
     :param example: the id of one of the dead letters, or of one of the calls for an action on calls
     :param group: the signature of the new dead letters, or empty if there are none
     """
@@ -29,7 +29,7 @@ class Result(NamedTuple):
     group: str
 
 
-# Groups the failed and skipped items by cause. A failure's new dead letter may belong to the call
+# Groups the ended items by cause. A failure's new dead letter may belong to the call
 # itself, or to the compensation that was meant to undo the call.
 _RESULTS = f"""
 SELECT item.state, item.note, letter.error_type, letter.message,
@@ -43,7 +43,7 @@ FROM (
         WHERE {IS_LATER_LETTER} AND item.state = 'failed'
         ORDER BY id LIMIT 1
     ) AS later ON true
-    WHERE item.run_id = %(run)s AND item.state IN ('failed', 'skipped')
+    WHERE item.run_id = %(run)s AND item.state IN ('failed', 'postponed', 'refused', 'skipped')
     GROUP BY item.state, item.note, later.signature ORDER BY 3 DESC, 4 LIMIT %(shown)s
 ) AS item
 LEFT JOIN operations_deadletter AS letter ON letter.id = item.example AND item.state = 'failed'
@@ -52,11 +52,11 @@ ORDER BY item.state, item.count DESC, item.example
 
 
 def not_succeeded(run: ReplayRun) -> list[Result]:
-    """Return the most frequent causes of a bulk action's failures and skips, with one query."""
-    if not (run.failed or run.skipped):
+    """Return the most frequent causes for which items have not succeeded, with one query."""
+    if not (run.failed or run.postponed or run.refused or run.skipped):
         return []
     of_calls = ACTIONS[run.action].unit == "call"
-    default = "It has ended as failed, without a dead letter." if of_calls else ""
+    default = "It was refused." if of_calls else ""
     with sql_cursor() as cursor:
         cursor.execute(_RESULTS, {"run": run.pk, "shown": SHOWN})
         return [

@@ -19,7 +19,7 @@ from dataclasses import replace
 from typing import Any
 from uuid import UUID
 
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import Exists, OuterRef, Q, QuerySet
 
 from operations.formats.choices import ItemState, RunAction
 from operations.models import DeadLetter, Operation, ReplayItem, ReplayRun
@@ -149,15 +149,12 @@ def note_collected(run: ReplayRun, up_to: Any) -> None:
         run.collected_to = up_to
 
 
-def count_uncollected(run: ReplayRun) -> int:
-    """Count the matching dead letters that the bulk action has not yet stored as items.
-
-    Return 0 for a bulk action on calls, because counting calls would be too slow.
-    """
+def uncollected(run: ReplayRun) -> QuerySet[DeadLetter]:
+    """Return the matching dead letters that the bulk action has not yet stored as items."""
     letters = None if run.collected or run.finished_at else selection_of(run).letters
     if letters is None:
-        return 0
-    return letters.letters().filter(pk__gt=run.collected_to, pk__lte=run.last_letter).count()
+        return DeadLetter.objects.none()
+    return letters.letters().filter(pk__gt=run.collected_to, pk__lte=run.last_letter)
 
 
 def only_letter(run: ReplayRun) -> int | None:
@@ -301,8 +298,6 @@ def repeats_made_by(runs: Iterable[int]) -> set[UUID]:
     because their new call may still succeed later.
     """
     is_repeat = Exists(Operation.objects.filter(pk=OuterRef("operation"), seq__gt=OuterRef("seq")))
-    made = ItemState.IN_PROGRESS, ItemState.SUCCEEDED, ItemState.FAILED
-    items = ReplayItem.objects.filter(
-        Q(state__in=made) | Q(is_repeat, state=ItemState.SKIPPED), run__in=runs
-    )
+    is_made = ~Q(state__in=(ItemState.WAITING, ItemState.SKIPPED))
+    items = ReplayItem.objects.filter(is_made | Q(is_repeat, state=ItemState.SKIPPED), run__in=runs)
     return {id for id in items.values_list("operation", flat=True) if id}

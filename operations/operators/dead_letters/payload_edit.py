@@ -79,7 +79,7 @@ def fitting() -> Iterator[None]:
 
 def _kind_of(letter: DeadLetter) -> Kind:
     if letter.operation is None:
-        raise CannotReplay("This dead letter has no call, and so no payload.")
+        raise CannotReplay("This dead letter has no call, and so no arguments.")
     try:
         return registry.get(letter.operation.kind)
     except UnknownKind as error:

@@ -220,7 +220,7 @@ def test_what_cannot_run_again_says_why_and_leaves_nothing(chief, ship):
     with pytest.raises(CommandError, match="no longer fit"):
         again(other)
     del registry._kinds["shop.ship"]
-    assert "does not know the kind" in top(chief, other)
+    assert "does not know the task" in top(chief, other)
     assert Operation.objects.count() == 2
     assert not AuditEntry.objects.filter(action__startswith="operation").exists()
 

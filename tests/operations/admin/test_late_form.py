@@ -57,10 +57,9 @@ def test_it_does_not_resume_a_kind_that_was_paused_meanwhile(chief: Client) -> N
     assert (control.accepting, control.paused, control.rate) == (False, True, 5)
     assert AuditEntry.objects.order_by("-pk")[0].reason == "slower"
     form = Form(read(chief, PAGE)).values
-    assert form["paused"] == "on"
-    del form["paused"]
-    assert chief.post(PAGE, {**form, "reason": "mended"}).status_code == 302
-    assert not KindControl.objects.get(kind=KIND).paused
+    assert chief.post(PAGE, {**form, "accepting": "on", "reason": "mended"}).status_code == 302
+    control = control_of(KindControl.objects.get(kind=KIND))
+    assert (control.accepting, control.paused) == (True, True)
 
 
 def test_two_changes_of_the_same_control_are_told(chief: Client) -> None:

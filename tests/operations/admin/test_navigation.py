@@ -68,10 +68,10 @@ def one_in_each_state(kind=KIND, **payload):
         Operation.objects.filter(pk=new()).update(**columns)
 
 
-def test_eight_tabs_lead_to_every_page(chief):
-    assert len(links(read(chief, LIST), "Sekali")) == 8
+def test_nine_tabs_lead_to_every_page(chief):
+    assert len(links(read(chief, LIST), "Sekali")) == 9
     others = "overview", "operation", "queue", "worker", "service"
-    assert reachable(chief, "worker") == {*GUARDED, *others}
+    assert reachable(chief, "worker") == {*GUARDED, *others} - {"deadletter"}  # a cause links to it
     index = read(chief, ADMIN)
     assert all(f">{name}</a>" in index for name in ("Calls", "Tasks", "Bulk actions"))
 

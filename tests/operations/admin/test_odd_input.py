@@ -38,7 +38,7 @@ def test_a_text_that_cannot_be_stored_is_refused_by_its_field(
     chief: Client, locks: ValkeyServer
 ) -> None:
     """NUL, and a text that is too long. Nothing is changed."""
-    letter, run = dead_letter(label="x"), start()
+    run, letter = start(), dead_letter(label="x")  # so no decision waits for the dead letter
     undo = die(
         accept("scripted.split.compensate", publish=False, operation=letter.pk),
         "scripted.split.compensate",
@@ -49,7 +49,7 @@ def test_a_text_that_cannot_be_stored_is_refused_by_its_field(
     care = {"canary": 0, "rate": 1, "failure_limit": 1}
     edited = {"script": '["ok"]', "number": "0", "decision-reason": "x"}
     pages: list[tuple[str, str, dict[str, Any]]] = [
-        (f"{OPERATIONS}/kindcontrol/scripted.local/change/", "reason", {"paused": "on"}),
+        (f"{OPERATIONS}/kindcontrol/scripted.local/change/", "reason", {"rate": "5"}),
         (f"{OPERATIONS}/lettergroup/{letter.signature}/change/", "note", {}),
         (f"{OPERATIONS}/deadletter/decide/?action=discard&id={letter.pk}", "reason", care),
         (f"{OPERATIONS}/deadletter/{letter.pk}/edit/", "decision-reason", edited),

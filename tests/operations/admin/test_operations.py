@@ -16,7 +16,7 @@ from tests.lab.accepting import accept, backlog, owner
 from tests.operations.admin.call_pages import LIST, confirmation, found
 from tests.operations.operators.dead_letters.dead import KIND, advance, die, succeed
 from tests.operations.operators.dead_letters.pages import read
-from tests.operations.operators.dead_letters.runs import notes, start
+from tests.operations.operators.dead_letters.runs import start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 SCHEDULES = "/admin/operations/schedule/"
@@ -178,7 +178,7 @@ def test_a_keyless_operation_is_replayed_and_its_long_sleep_holds_up_no_run(chie
     run = advance(start(), 2)
     testing.drain()
     assert advance(run).state == "done"
-    assert "long wait" in notes(run)[0]
+    assert (run.postponed, run.skipped) == (1, 0)
 
 
 def test_a_schedule_is_paused_resumed_and_run_once(chief, remind):

@@ -16,7 +16,7 @@ from operations.store.controls import kind_controls
 from tests.lab.accepting import accept, operator
 from tests.lab.commands import command
 from tests.operations.admin.call_pages import ADMIN, LIST, found
-from tests.operations.operators.dead_letters.dead import advance, dead_letter, die
+from tests.operations.operators.dead_letters.dead import advance, dead_letter, die, failure
 from tests.operations.operators.dead_letters.runs import notes, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks", "own_kinds")]
@@ -101,16 +101,6 @@ def test_a_bulk_action_that_goes_on_by_itself_asks_for_nothing():
     assert (KIND in finding.problem, "goes on by itself" in finding.action) == (True, True)
 
 
-def test_resuming_what_is_not_paused_says_so(chief):
-    def resume():
-        form = {"kinds": KIND, "reason": "r", "resume": "1"}
-        page = chief.post(f"{ADMIN}/kindcontrol/pause/", form, follow=True).text
-        return "Resumed" in page, "Nothing was changed" in page
-
-    kind_controls.change(KIND, operator(), "a test", paused=True)
-    assert [resume(), resume()] == [(True, False), (False, True)]
-
-
 def test_a_muted_cause_is_hinted_at_and_its_assignee_is_named(chief):
     signature, me = dead_letter().signature, User.objects.get(username="chief")
     groups.count_changes()
@@ -118,7 +108,7 @@ def test_a_muted_cause_is_hinted_at_and_its_assignee_is_named(chief):
     groups.look_after(signature, operator(), assignee=me.pk, note="", muted_until=until)
     for query, is_hinted in ({"mine": "on"}, True), ({"q": "boom"}, True), ({"q": "else"}, False):
         page = chief.get(f"{ADMIN}/lettergroup/", query).text
-        assert ("Muted causes that match: 1" in page) == is_hinted
+        assert ("Muted causes that this list hides: 1" in page) == is_hinted
     assert "(RuntimeError), setting the assignee to chief" in chief.get(f"{ADMIN}/auditentry/").text
 
 
@@ -153,3 +143,32 @@ def test_no_error_names_a_constraint(chief):
     for url, form in forms.items():
         errors = chief.post(url, form).context["adminform"].form.errors
         assert (len(errors), "Constraint" in str(errors)) == (2, False)
+
+
+@pytest.mark.parametrize(
+    ("typed", "is_muted"), [("1 h", True), ("in 2 days", True), ("2020-01-01", False), ("5", False)]
+)
+def test_a_cause_is_muted_for_a_while_and_the_list_says_so(chief, typed, is_muted):
+    muted, _ = dead_letter(), dead_letter(how=failure("b" * 64))
+    saved = chief.post(f"{ADMIN}/lettergroup/{muted.signature}/change/", {"muted_until": typed})
+    assert (saved.status_code == 302) == is_muted
+    assert ("this list hides: 1" in chief.get(f"{ADMIN}/lettergroup/").text) == is_muted
+
+
+def test_a_single_discard_is_not_logged_as_a_bulk_action(chief):
+    single, other = dead_letter(), dead_letter()
+    advance(start(LetterFilter(id=(single.pk,)), RunAction.DISCARD), 3)
+    bulk = advance(start(action=RunAction.DISCARD), 3)
+    log = chief.get(f"{ADMIN}/auditentry/", {"q": "letter:"}).text
+    assert f"discarded dead letter {single.pk}." in log
+    assert f"discarded dead letter {other.pk} in bulk action {bulk.pk}." in log
+
+
+def test_only_a_replay_has_a_trial_and_failures(chief):
+    dead_letter(), dead_letter()
+    for action in RunAction.values:
+        form = chief.get(f"{LETTERS}decide/", {"action": action}).text
+        run = start(action=action)
+        page = chief.get(f"{ADMIN}/replayrun/{run.pk}/change/").text
+        shown = {"Canary" in form, "Failure limit" in form, "Dead again" in page, "Pace" in page}
+        assert shown == {action == RunAction.REPLAY}

@@ -48,12 +48,12 @@ def test_the_table_compares_and_sorts(chief, period, earlier):
         rows = chief.get(OVERVIEW, {"period": period, "sort": order}).context["rows"]
         return [(kind.status.kind, comparison) for kind, comparison in rows]
 
-    first = [table(order)[0][0] for order in ("run_time", "slowdown", "share", "growth")]
-    assert first == ["t.long", "t.slower", "t.busy", "t.growing"]
+    first = [table(order)[0][0] for order in ("run_time", "share")]
+    assert first == ["t.long", "t.busy"]
     expected = pytest.approx((2, 4, 0.08, 2, 1, 0.04), rel=0.1)
     wait_until(lambda: ledger_totals.add_newest() or AttemptTotal.objects.exists())
     for _ in ("as they are added up", "as an earlier release has added them up"):
-        found = table("slowdown")[0][1]
+        found = dict(table("health"))["t.slower"]
         assert (*found.now, *found.before) == expected
         AttemptTotal.objects.update(ran=None)
 

@@ -11,6 +11,7 @@ from locks.leases.held_leases import held_leases, is_old
 from operations import dependencies
 from operations.definitions import dependency_limits, registry
 from operations.definitions.kind import NO_LIMIT
+from operations.formats import celery_kinds
 from operations.formats.choices import LetterState, RunState
 from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
@@ -357,8 +358,9 @@ def check_time_limits() -> Iterator[Finding]:
         cursor.execute(_RUNNING_LONG, [shortest])
         for id, kind, seconds in cursor.fetchall():
             if seconds > limits.get(kind, conf.SEKALI_TIME_LIMIT) + GRACE:
+                name = celery_kinds.task_name(kind)
                 yield Finding(
-                    f"An attempt of {kind} has run for {duration(seconds)}, over its time limit.",
+                    f"An attempt of {name} has run for {duration(seconds)}, over its time limit.",
                     f"Look at manage.py sekali calls show {id}, "
                     "and restart the worker that holds it.",
                     "backlog",

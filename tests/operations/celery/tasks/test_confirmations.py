@@ -72,12 +72,12 @@ def test_restored_reminders_have_succeeded_but_are_no_canary(chief, remind):
     confirm(chief, "action=cancel")
     confirm(chief, "action=run_again&state=cancelled", canary=1)
     run = ReplayRun.objects.latest("pk")
-    assert counts(advance(run, 4)) == (1, 1, 1, 0, 0)
+    assert counts(advance(run, 4)) == (1, 1, 0, 0, 0)
     Operation.objects.filter(state="pending", asleep=False).delete()
     advance(run)
     Operation.objects.filter(state="pending", asleep=False).delete()
-    assert counts(finish()) == (0, 0, 3, 0, 0)
-    assert "for later, and counted as succeeded: 1." in read(chief, f"{RUNS}{run.pk}/change/")
+    assert counts(finish()) == (0, 0, 2, 0, 0)
+    assert "<dt>Postponed</dt><dd>1</dd>" in read(chief, f"{RUNS}{run.pk}/change/")
 
 
 def test_confirmations_name_a_call_as_the_list_does(chief, remind):

@@ -161,6 +161,20 @@ def test_effects_are_unknown_unless_the_task_is_atomic(task, chief, atomic):
     assert ("may have had effects" in preview) != atomic
 
 
+@pytest.mark.parametrize("is_declared", [False, True])
+def test_a_task_that_declares_a_rerun_gets_no_warning_of_repeats(task, chief, is_declared):
+    task(sekali={"rerun_lost": is_declared})(lambda: 1 / 0).delay()
+    letter = dead().pk
+    for page in f"{letter}/change/", f"{letter}/edit/":
+        assert ("It is not atomic" in read(chief, LETTERS + page)) != is_declared
+    preview = read(chief, f"{LETTERS}decide/?action=replay")
+    assert ("may repeat" in preview, "safe to run again" in preview) == (
+        not is_declared,
+        is_declared,
+    )
+    assert "may have had effects" in read(chief, f"{LETTERS}decide/?action=discard")
+
+
 def test_an_edit_must_fit_the_task(mail):
     mail.delay(4711, "ada", SECRET)
     edit = partial(command, "sekali", "dead-letters", "edit", dead().pk, "--reason=test")

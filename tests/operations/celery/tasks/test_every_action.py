@@ -377,7 +377,10 @@ def test_a_run_is_one_entry_of_the_audit_log_which_opens_to_its_calls(deliver, d
         return [entry.action for entry in chief.get(url).context["cl"].result_list]
 
     assert actions(AUDIT) == ["operation.cancel", *["run.start"] * 3]
-    links = re.findall(r'href="([^"]+)">Show its calls', read(chief, AUDIT))
+    runs = re.findall(r'href="([^"]+/replayrun/[0-9]+/change/)', read(chief, AUDIT))
+    links = [
+        re.search(r'href="([^"]+)">Show what it has done', read(chief, run))[1] for run in runs
+    ]
     made = "letter.replay", "operation.run_again", "operation.cancel"
     assert [actions(link) for link in links] == [[action] * 2 for action in made]
     cancelled = Operation.objects.filter(state="cancelled").earliest("seq")

@@ -77,4 +77,4 @@ def test_a_removed_operation_may_have_had_a_compensation():
     letter = dead_letter()
     del registry._kinds[letter.kind]
     (obstacle,) = find_obstacles([letter], RunAction.DISCARD).values()
-    assert "Discard it in the version that has the kind." in obstacle
+    assert "Discard it in the version that has the task." in obstacle

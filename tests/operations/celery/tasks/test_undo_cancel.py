@@ -54,7 +54,7 @@ def run_again(*selection):
 
 
 def counts(run):
-    return run.waiting, run.in_progress, run.succeeded
+    return run.waiting, run.in_progress, run.postponed
 
 
 @pytest.mark.in_ci("*-task-undo")
@@ -89,7 +89,7 @@ def test_only_an_undo_goes_past_calls_that_must_wait(task, wait, is_task, is_und
         outbox.enqueue_due([first.kind], 100)
     assert counts(run) == ((0, 1, 12) if is_undo else (3, 10, 0))
     report = command("bulk-actions", "show", run.pk)
-    assert ("counted as succeeded: 12. Those calls had not started" in report) == is_undo
+    assert ("0 succeeded, 0 failed, 0 skipped, 12 postponed" in report) == is_undo
 
 
 def test_the_trial_batch_of_an_undo_consists_of_calls_that_run(task, admin_client):
@@ -102,10 +102,10 @@ def test_the_trial_batch_of_an_undo_consists_of_calls_that_run(task, admin_clien
     run = advance(run_again(f"--cancelled-by={cancel_all()}"), 5)
     assert counts(run) == (2, 10, 12)
     page = read(admin_client, f"{ADMIN}/replayrun/{run.pk}/change/")
-    assert "counts as succeeded, although it has not run" in page
+    assert "<dt>Postponed</dt><dd>12</dd>" in page
     testing.drain(raise_errors=False)
     assert advance(run).pause_reason == "10 of 10 have failed when they ran again."
-    assert "counted as succeeded: 12." in command("bulk-actions", "show", run.pk)
+    assert "12 postponed" in command("bulk-actions", "show", run.pk)
 
 
 def test_an_undo_waits_for_a_retry(export):
@@ -119,7 +119,7 @@ def test_scheduled_calls_do_not_inflate_the_time_left(export, admin_client):
     export.delay(1)
     run = advance(run_again(f"--cancelled-by={cancel_all()}"))
     for scheduled in (0, 500):
-        ReplayRun.objects.update(succeeded=scheduled + 1, succeeded_before=scheduled)
+        ReplayRun.objects.update(succeeded=1, postponed=scheduled)
         page = read(admin_client, f"{ADMIN}/replayrun/{run.pk}/change/")
         assert (", about " in page) == (not scheduled)
 

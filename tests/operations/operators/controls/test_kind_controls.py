@@ -162,13 +162,13 @@ def test_the_admin_asks_for_a_reason_and_names_its_author() -> None:
     browser.force_login(user)
     page = browser.get("/admin/operations/kindcontrol/")
     assert b"purchases.purchase" in page.content
-    form = {"accepting": "on", "paused": "on", "rate": "2.5", "max_running": "", "reason": ""}
+    form = {"accepting": "on", "rate": "2.5", "max_running": "", "reason": ""}
     address = f"/admin/operations/kindcontrol/{KIND}/change/"
     assert browser.post(address, form).status_code == 200
     assert not AuditEntry.objects.exists()
     assert browser.post(address, {**form, "reason": "too much"}).status_code == 302
     row = KindControl.objects.get(kind=KIND)
-    assert (row.accepting, row.paused, row.rate, row.max_running) == (True, True, 2.5, None)
+    assert (row.accepting, row.rate, row.max_running) == (True, 2.5, None)
     entry = AuditEntry.objects.get()
     assert (entry.author, entry.reason) == (user, "too much")
     assert b"too much" in browser.get("/admin/operations/auditentry/").content

@@ -292,7 +292,7 @@ def test_the_page_needs_the_permission_to_control(shop, staff):
     assert paused() == {"queue mail", "shop.mail.invoice", "shop.mail.news"}
     row = KindControl.objects.get(kind="queue mail")
     assert allowed.post(PAGE.replace("pause", f"{row.pk}/change")).status_code == 302
-    allowed.post(PAGE, {"queue": "mail", "reason": "It is back", "resume": ""})
+    allowed.post(PAGE, {"end": Pause.objects.get().key, "reason": "It is back"})
     assert paused() == set()
 
 
@@ -417,8 +417,6 @@ def test_the_form_keeps_the_end_of_the_pause_that_it_edits(shop, chief, settings
     assert Pause.objects.values_list("paused_until", "resume_rate").get() == (end, 5)
     chief.post(PAGE, shown | {"length": ""})
     assert ending() == (math.inf, 5)
-    chief.post(PAGE, shown | {"resume": ""})
-    assert paused() == set()
 
 
 def test_the_resume_button_ends_only_its_pause(shop, chief):

@@ -1,6 +1,7 @@
 """The pages on which people review dead letters."""
 
 import re
+from html import unescape
 from importlib import import_module
 from urllib.parse import parse_qs, quote, urlsplit
 
@@ -106,7 +107,7 @@ def test_the_filter_is_kept_in_every_address(admin: Client) -> None:
         assert f"action={action}&amp;kind=scripted.local&amp;text=boom" in page
     assert "?kind=scripted.local&amp;p=2&amp;text=boom" in page
     page = read(admin, f"{LETTERS}?kind=scripted.local&q=boom&p=2")
-    assert page.count('name="_selected_action"') == 10
+    assert page.count('class="field-id"') == 10
     assert "Nothing matches" in read(admin, f"{LETTERS}?q=other")
 
 
@@ -118,11 +119,15 @@ def test_a_mistyped_filter_discards_nothing(admin, typo):
     assert not ReplayRun.objects.exists()
 
 
-def test_actions_preview_the_ticked_letters_or_all_that_match(admin):
-    ticked, *_ = [dead_letter(how=failure(message=text)) for text in ("red", "red", "blue")]
-    for pk, across, count in ((ticked.pk, 0, 1), (ticked.pk, 1, 2), (10**9, 0, 0)):
-        form = {"action": "discard", "_selected_action": pk, "select_across": across}
-        assert admin.post(f"{LETTERS}?q=red", form, follow=True).context["preview"].count == count
+def test_the_list_has_one_way_to_decide_and_each_row_opens_its_dead_letter(admin):
+    first, second, _ = [dead_letter(how=failure(message=text)) for text in ("red", "red", "blue")]
+    for text, count in ("red", 2), (f"{first.pk} {second.pk}", 2), (str(first.pk), 1):
+        page = admin.get(LETTERS, {"q": text}).text
+        (link,) = re.findall(r'href="(decide/\?action=discard.*?)"', page)
+        assert admin.get(LETTERS + unescape(link)).context["preview"].count == count
+    assert "_selected_action" not in page
+    row = page.partition("<tbody>")[2].partition("</tbody>")[0]
+    assert set(re.findall('href="([^"?]+)', row)) == {f"{LETTERS}{first.pk}/change/"}
 
 
 def test_personal_data_needs_a_permission(admin: Client, staff: Login) -> None:

@@ -9,7 +9,7 @@ import pytest
 from django.contrib.sessions.models import Session
 from playwright.sync_api import Page, expect
 
-from operations.models import KindControl, Operation, ReplayRun
+from operations.models import DeadLetter, KindControl, Operation, ReplayRun
 from operations.store.controls import kind_controls
 from tests.lab.accepting import accept, backlog, operator, owner
 from tests.lab.admin_in_browser import HIDDEN_AT_THE_SIDE, log_in, page, send_password, watch
@@ -53,7 +53,7 @@ def test_an_operator_replays_the_worst_cause(stack: Stack, page: Page) -> None:
     picture(page, "causes")
     page.locator("#content-main tbody tr").first.get_by_role("link").first.click()
     page.locator("#samples a").first.click()
-    expect(page.get_by_role("heading", name="Payload")).to_be_visible()
+    expect(page.get_by_role("heading", name="Arguments")).to_be_visible()
     picture(page, "letter")
     page.go_back()
 
@@ -89,6 +89,43 @@ def test_an_operator_replays_the_worst_cause(stack: Stack, page: Page) -> None:
     assert forbidden == []
 
 
+def test_an_operator_pauses_withdraws_a_replay_and_discards(stack: Stack, page: Page) -> None:
+    """Each page has one way to go on, and says what is waiting."""
+    stack.env["SEKALI_UNDO_TIME"] = "0.1"
+    all_die(1, "a" * 64, "Out of paper")
+    stack.start(sandbox=False, workers=0)
+    log_in(page, stack)
+    letter = f"{stack.api_url}/admin/operations/deadletter/{DeadLetter.objects.get().pk}/change/"
+
+    page.goto(f"{stack.api_url}/admin/operations/kindcontrol/{KIND}/change/")
+    picture(page, "task")
+    page.get_by_role("link", name="Pause or resume").click()
+    page.get_by_label("Reason").fill("No paper")
+    page.get_by_role("button", name="Pause").click()
+    expect(page.get_by_text(f"Paused: {KIND}")).to_be_visible()
+    picture(page, "pauses")
+
+    page.goto(letter)
+    page.get_by_role("link", name="Replay…", exact=True).click()
+    page.get_by_role("button", name="Replay dead letter").click()
+    expect(page.locator("#progress")).to_contain_text("is paused")
+    page.goto(letter)
+    expect(page.get_by_role("link", name="Discard…")).to_have_count(0)
+    picture(page, "waiting-replay")
+    page.get_by_role("link", name="withdraw that replay").click()
+    page.get_by_role("button", name="Withdraw the replay").click()
+
+    page.goto(letter)
+    page.get_by_role("link", name="Discard…").click()
+    page.get_by_label("Reason").fill("Printed by hand")
+    page.get_by_role("button", name="Discard dead letter").click()
+    expect(page.locator("#progress")).to_contain_text("The dead letter was discarded")
+    page.get_by_label("Sekali").get_by_role("link", name="Audit log").click()
+    expect(page.locator("#result_list")).to_contain_text("decided to discard dead letter")
+    expect(page.locator("#result_list")).not_to_contain_text("bulk action")
+    picture(page, "audit-of-one")
+
+
 @pytest.mark.release
 def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, page: Page) -> None:
     """Django refuses the form, whose token is of the old session. What another operator has changed
@@ -96,7 +133,7 @@ def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, page: Pag
     stack.start(sandbox=False, workers=0, dispatchers=0)
     log_in(page, stack)
     page.goto(f"{stack.api_url}/admin/operations/kindcontrol/{KIND}/change/")
-    page.get_by_label("Paused").check()
+    page.get_by_label("Max running").fill("2")
     page.get_by_label("Reason").fill("too much")
     page.context.clear_cookies()
     other = page.context.new_page()
@@ -107,11 +144,11 @@ def test_a_log_in_elsewhere_does_not_lose_what_was_typed(stack: Stack, page: Pag
     page.get_by_role("button", name="Save").click()
     page.get_by_role("link", name="Show the page again").click()
     expect(page.get_by_label("Reason")).to_have_value("too much")
-    expect(page.get_by_label("Paused")).to_be_checked()
+    expect(page.get_by_label("Max running")).to_have_value("2")
     page.get_by_role("button", name="Save").click()
     expect(page.get_by_text("was changed successfully")).to_be_visible()
     control = KindControl.objects.get(kind=KIND)
-    assert (control.paused, control.accepting) == (True, False)
+    assert (control.max_running, control.accepting) == (2, False)
 
 
 @pytest.mark.release

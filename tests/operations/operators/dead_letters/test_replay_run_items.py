@@ -133,7 +133,7 @@ def test_a_run_outlives_its_letters_and_operations() -> None:
     Operation.objects.all().delete()
     assert advance(run, 3).state == "done"
     assert counts(run) == (0, 0, 1, 0, 1)
-    assert notes(run) == ["Its operation has been pruned."]
+    assert notes(run) == ["Its call has been pruned."]
 
 
 def test_a_run_ends_though_its_items_are_pruned() -> None:
@@ -296,7 +296,5 @@ def test_a_replayed_operation_behind_a_dead_one_does_not_hold_the_run() -> None:
     DeadLetter.objects.filter(pk=third.pk).update(kind="scripted.strict")
     run = start(parse({"id": str(third.pk)}))
     assert advance(run, 4).state == "done"
-    assert notes(run) == [
-        "It is replayed, but waits for a decision about an earlier dead operation."
-    ]
+    assert notes(run) == ["It is replayed, but waits for a decision about an earlier dead call."]
     assert letter.state == "open"

@@ -115,7 +115,7 @@ def test_a_run_pauses_when_too_many_fail_and_can_go_on() -> None:
     for id in Operation.objects.filter(state="pending").values_list("pk", flat=True):
         die(id)
     paused = advance(run, 3)
-    assert (paused.state, paused.pause_reason) == ("paused", "2 of 2 operations are dead again.")
+    assert (paused.state, paused.pause_reason) == ("paused", "2 of 2 calls are dead again.")
     assert counts(run) == (6, 0, 0, 2, 0)
     runs.resume(run.pk, operator(), rate=500)
     assert advance(run, 2).rate == 500

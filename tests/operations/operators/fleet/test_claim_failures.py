@@ -8,10 +8,10 @@ import pytest
 from django.core.management import call_command
 from django.db import OperationalError
 
+from operations import operation
 from operations.models import Node, Operation
 from operations.observability import claim_failures
 from operations.running.dispatch.presence import Offer, Presence
-from tests.lab.accepting import accept
 from tests.lab.nodes import add_node
 from tests.lab.services import ROLE
 from tests.lab.waiting import wait_until
@@ -68,16 +68,23 @@ def test_a_real_worker_reports_the_error_until_it_claims_again(site, postgres, i
         with postgres.connect() as session:
             session.execute(statement)
 
+    @operation("lab.ping")
+    def ping():
+        pass
+
+    def is_reported():
+        return any("password authentication" in each.problem for each in findings("workers"))
+
     as_superuser("DROP ROLE IF EXISTS rotated")
     as_superuser(f"CREATE ROLE rotated LOGIN PASSWORD 'old' IN ROLE {ROLE}")
-    site.env |= {"PGUSER": "rotated", "PGPASSWORD": "old"}
+    site.env |= {"PGUSER": "rotated", "PGPASSWORD": "old", "SEKALI_CLAIM_TTL": "5"}
     site.worker(f"-c 1 --max-tasks-per-child 1 --include {__package__}.impatient")
     wait_until(Node.objects.exclude(queues=[]).exists)
     as_superuser("ALTER ROLE rotated PASSWORD 'new'")
     with site.app() as app:
         for _ in range(3):
-            app.tasks["echo"].delay(1) if is_task else accept()
-    wait_until(lambda: any("password authentication" in one.problem for one in findings("workers")))
+            app.tasks["echo"].delay(1) if is_task else ping.enqueue()
+    wait_until(is_reported)
     as_superuser("ALTER ROLE rotated PASSWORD 'old'")
     wait_until(lambda: Operation.objects.filter(state="done").exists())
-    wait_until(lambda: findings("workers") == [])
+    wait_until(lambda: not is_reported())

@@ -6,7 +6,7 @@ from sekali.migration import PostgresMigration
 
 
 class Migration(PostgresMigration):
-    dependencies = [("operations", "0108_with_owner")]
+    dependencies = [("operations", "0111_no_writers_of_0_17")]
 
     operations = [
         migrations.AddField(
