@@ -46,7 +46,11 @@ def die(jobs, errors, settings):
 
 
 def words(client, address):
-    return " ".join(strip_tags(read(client, address).partition("<body")[2]).split())
+    """Return the page's text, without the tabs that lead elsewhere."""
+    body = read(client, address).partition("<body")[2]
+    tabs = re.search('(?s)<nav aria-label="Sekali">.*?</nav>', body)[0]
+    current = "".join(re.findall('aria-current="page">(.*?)<', tabs))
+    return " ".join(strip_tags(body.replace(tabs, current)).split())
 
 
 def says(client, address, text):

@@ -15,7 +15,7 @@ from operations.formats import celery_kinds
 from operations.formats.choices import LetterState, RunState
 from operations.models import DeadLetter, ReplayRun
 from operations.observability.durations import duration
-from operations.operators.bulk_actions import holds
+from operations.operators.bulk_actions import holds, stored
 from operations.operators.controls import breakers
 from operations.operators.dead_letters import groups
 from operations.operators.diagnostics.command_lines import how_to_start
@@ -182,17 +182,19 @@ def check_notifications() -> Iterator[Finding]:
 def check_runs() -> Iterator[Finding]:
     """Report paused bulk actions."""
     for run in ReplayRun.objects.filter(state=RunState.PAUSED)[:10]:
+        letter = stored.only_letter(run)
+        name = f"The {run.action} of dead letter {letter}" if letter else f"Bulk action {run.pk}"
         if holds.goes_on_by_itself(run):
             yield Finding(
-                f"Bulk action {run.pk} waits. {run.pause_reason}",
-                "The bulk action goes on by itself once that has changed.",
+                f"{name} waits. {run.pause_reason}",
+                "It goes on by itself once that has changed.",
                 "dead-letters",
                 advice=True,
                 page=("replayrun", str(run.pk)),
             )
             continue
         yield Finding(
-            f"Bulk action {run.pk} is paused. {run.pause_reason}",
+            f"{name} is paused. {run.pause_reason}",
             f"Resume or cancel it: manage.py sekali bulk-actions resume {run.pk}",
             "dead-letters",
             action_on_page="Resume or cancel it.",
