@@ -6,7 +6,7 @@ from sekali.migration import PostgresMigration
 
 
 class Migration(PostgresMigration):
-    dependencies = [("operations", "0111_no_writers_of_0_17")]
+    dependencies = [("operations", "0112_token_of_key")]
 
     operations = [
         migrations.AddField(
