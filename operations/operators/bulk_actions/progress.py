@@ -160,7 +160,6 @@ def _advance(run: ReplayRun, now: datetime) -> None:
     if run.state != RunState.RUNNING:
         return
     action = ACTIONS[run.action](stored.selection_of(run))
-    action.digest = run.digest
     if not run.collected and action.selection.letters:
         # Collect all dead letters before acting on any. They are handled in the order of their
         # calls, which differs from the order in which they were created.

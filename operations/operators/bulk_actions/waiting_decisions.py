@@ -27,10 +27,5 @@ def find(letters: Collection[int]) -> dict[int, ReplayRun]:
     return found
 
 
-def obstacles(letters: Collection[int], digest: str = "") -> dict[int, str]:
-    """Return why the decision with this digest must leave each of some dead letters alone."""
-    return {
-        letter: f"An earlier {run.action} (number {run.pk}) is waiting. Withdraw that first."
-        for letter, run in find(letters).items()
-        if run.digest != digest
-    }
+def obstacle(run: ReplayRun) -> str:
+    return f"An earlier {run.action} (number {run.pk}) is waiting. Withdraw that first."

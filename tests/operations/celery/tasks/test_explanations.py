@@ -93,7 +93,7 @@ def test_the_page_of_an_audit_entry_has_its_sentence_and_its_values(divide, chie
     command("sekali", "tasks", "limit", "shop.divide", "--rate=5", "--by=chief", "--reason=A test")
     text = read(chief, f"{ADMIN}auditentry/{AuditEntry.objects.get().pk}/change/")
     assert "chief changed shop.divide, setting the rate to 5." in text
-    assert "kind.control" in text
+    assert "rate: 5" in text.partition("After:")[2]
 
 
 def test_a_projects_own_audit_entries_stay_text(chief):

@@ -249,7 +249,7 @@ def test_a_late_success_is_not_repeated_by_the_next_run(deliver, down, ran, chie
         advance(ReplayRun.objects.get())
         repeat = Operation.objects.filter(state="pending")
         repeat.update(asleep=True, not_before=Now() + timedelta(hours=1))
-        assert advance(ReplayRun.objects.get()).skipped == 1
+        assert advance(ReplayRun.objects.get()).postponed == 1
         repeat.update(asleep=False, not_before=Now())
         testing.drain()
     # Without a preview, the dispatcher looks for the calls.
