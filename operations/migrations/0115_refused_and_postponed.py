@@ -9,7 +9,7 @@ _STATES = ["waiting", "in_progress", "succeeded", "refused", "postponed", "faile
 
 
 class Migration(PostgresMigration):
-    dependencies = [("operations", "0113_claim_error")]
+    dependencies = [("operations", "0114_claim_error")]
 
     operations = [
         *(
