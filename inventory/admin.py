@@ -5,12 +5,13 @@ from typing import TYPE_CHECKING, Any
 from django import forms
 from django.contrib import admin
 from django.contrib.messages import ERROR
-from django.core.validators import MinValueValidator, RegexValidator
+from django.core.validators import MinValueValidator
 from django.http import HttpRequest
 from django.utils.decorators import method_decorator
 
 from inventory import stock
 from inventory.caches import PRODUCT, PRODUCT_PAGE
+from inventory.currencies import CURRENCIES, format_amount, has_unconfirmed_unit
 from inventory.limits import LARGEST_NUMBER
 from inventory.models import Inventory, OwnedItem, Product
 from locks.admin.read_only import ReadOnlyAdmin
@@ -23,6 +24,8 @@ if TYPE_CHECKING:
 else:
     _ProductForm = forms.ModelForm
     _ProductAdmin = admin.ModelAdmin
+
+_PRICE = {"price_minor", "currency"}
 
 
 class ProductForm(_ProductForm):
@@ -37,16 +40,43 @@ class ProductForm(_ProductForm):
         model = Product
         fields = ("sku", "name", "price_minor", "currency")
 
-    # Without these two, an error would name the table's constraint.
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # Make ``changed_data`` compare with what the page showed, and not with the current row.
+        for name in self.fields.keys() - {"restock"}:
+            self.fields[name].show_hidden_initial = self.instance.pk is not None
+
     def clean_price_minor(self) -> int:
         price: int = self.cleaned_data["price_minor"]
-        MinValueValidator(1)(price)
+        MinValueValidator(1)(price)  # without this, the error would name the table's constraint
         return price
 
     def clean_currency(self) -> str:
         currency: str = self.cleaned_data["currency"]
-        RegexValidator("^[a-z]{3}$", "Enter three small letters, such as eur.")(currency)
+        if "currency" not in self.changed_data:
+            return currency
+        if currency not in CURRENCIES:
+            raise forms.ValidationError("Enter a currency's code in small letters, such as eur.")
+        if has_unconfirmed_unit(currency):
+            raise forms.ValidationError(
+                "Stripe counts ISK and UGX in hundredths, so 500 is 5 ISK. Enter such prices in "
+                "the same way, and set STRIPE_ISK_UGX_IN_HUNDREDTHS=1 first."
+            )
         return currency
+
+    def clean(self) -> None:
+        """Refuse a new price or currency if either has changed since the page was opened."""
+        super().clean()
+        if self.instance.pk is None or not _PRICE & set(self.changed_data):
+            return
+        current = Product.objects.select_for_update(no_key=True).get(pk=self.instance.pk)
+        shown = {name: self.data.get(self[name].html_initial_name) for name in _PRICE}
+        if shown != {name: str(getattr(current, name)) for name in _PRICE}:
+            price = format_amount(current.price_minor, current.currency)
+            raise forms.ValidationError(
+                f"The price has changed to {price} since you opened this page. "
+                "Nothing was saved. Open the product again."
+            )
 
 
 @admin.register(Product)
@@ -56,8 +86,12 @@ class ProductAdmin(_ProductAdmin):
     """Without the decorator, a double click on "Save" would restock twice."""
 
     form = ProductForm
-    list_display = ("sku", "name", "price_minor", "currency", "available", "reserved", "version")
+    list_display = ("sku", "name", "price", "available", "reserved", "version")
     search_fields = ("sku", "name")
+
+    @admin.display(ordering="price_minor")
+    def price(self, product: Product) -> str:
+        return format_amount(product.price_minor, product.currency)
 
     def get_readonly_fields(self, _: HttpRequest, obj: Product | None = None) -> list[str]:
         # The stock may have changed since the page was loaded. So the form never writes it back.
@@ -82,7 +116,7 @@ class ProductAdmin(_ProductAdmin):
 
 @admin.register(Inventory)
 class InventoryAdmin(ReadOnlyAdmin):
-    list_display = ("owner", "revision", "version", "fence")
+    list_display = ("owner", "revision", "version")
     list_select_related = ("owner",)
 
 

@@ -15,8 +15,13 @@ class _MultilineField(forms.CharField):
         return normalize_newlines(super().to_python(value) or "")
 
 
+class _ProductField(forms.ModelChoiceField):  # type: ignore[type-arg]
+    def label_from_instance(self, obj: Product) -> str:
+        return obj.name
+
+
 class ReviewForm(forms.Form):
-    product = forms.ModelChoiceField(Product.objects.all(), to_field_name="sku", empty_label=None)
+    product = _ProductField(Product.objects.all(), to_field_name="sku", empty_label=None)
     text = _MultilineField(
         label="Your review", max_length=2000, widget=forms.Textarea(attrs={"rows": 4})
     )

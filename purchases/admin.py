@@ -2,17 +2,24 @@
 
 from django.contrib import admin
 
+from inventory.currencies import format_amount
 from locks.admin.read_only import ReadOnlyAdmin
 from purchases.models import Payer, Purchase
 
 
 @admin.register(Purchase)
 class PurchaseAdmin(ReadOnlyAdmin):
-    list_display = ("id", "owner", "sku", "quantity", "amount", "currency", "state", "created_at")
+    list_display = ("id", "owner", "sku", "quantity", "total", "state", "created_at")
+    exclude = ("amount", "currency")
+    readonly_fields = ("total",)
     list_filter = ("state",)
     list_select_related = ("owner",)
     search_fields = ("=id", "=operation", "=charge", "sku", "=owner__username")
     date_hierarchy = "created_at"
+
+    @admin.display(ordering="amount")
+    def total(self, purchase: Purchase) -> str:
+        return format_amount(purchase.amount, purchase.currency)
 
 
 # Editable, to link users to customers that already exist at the gateway.

@@ -11,6 +11,8 @@ from django.contrib.auth.admin import GroupAdmin, UserAdmin
 from django.contrib.auth.models import Group
 from django.http import HttpRequest
 
+from config.admin import user_deletion
+
 _RIGHTS = ("is_staff", "is_superuser", "groups", "user_permissions")
 
 
@@ -26,6 +28,13 @@ class LimitedUserAdmin(UserAdmin):  # type: ignore[type-arg]
 
     def has_delete_permission(self, request: HttpRequest, obj: Any = None) -> bool:
         return super().has_delete_permission(request, obj) and _may_manage(request, obj)
+
+    def get_deleted_objects(self, objs: Any, request: HttpRequest) -> Any:
+        deleted, counts, forbidden, protected = super().get_deleted_objects(objs, request)
+        protected = user_deletion.why_buyers_stay(objs) or protected
+        if not (protected or request.POST.get("post")):
+            user_deletion.warn_of_unfinished_calls(request, objs)
+        return deleted, counts, forbidden - user_deletion.READ_ONLY, protected
 
 
 class LimitedGroupAdmin(GroupAdmin):

@@ -25,7 +25,7 @@ Controls, all JSON:
   keys. Stripe forgets a key after a day, and a test cannot wait so long.
 - ``POST /gateway/dispute`` with ``{"key": "…"}`` lets the customer dispute the charge that was made
   under this idempotency key. ``POST /gateway/close`` with ``{"key": "…", "status": "won"}`` ends
-  that dispute.
+  that dispute. ``blocked`` and ``resolved`` are the two ways in which Stripe prevents one.
 - ``GET /gateway/reads`` counts the read requests, of which Stripe allows only so many a month.
 - ``POST /gateway/authenticate`` with ``{"client_secret": "…", "approve": true}`` passes or fails
   3-D Secure, as the customer would in Stripe.js. It also ends a payment that is ``processing``.

@@ -13,7 +13,7 @@ class Inventory(models.Model):
     """
 
     owner = models.OneToOneField(
-        settings.AUTH_USER_MODEL, on_delete=models.PROTECT, primary_key=True, related_name="+"
+        settings.AUTH_USER_MODEL, on_delete=models.CASCADE, primary_key=True, related_name="+"
     )
     revision = models.BigIntegerField(
         null=True, help_text="Of the supplier's snapshot in force; empty before the first."

@@ -23,7 +23,7 @@ class OwnedItem(models.Model):
     """
 
     owner = models.ForeignKey(
-        settings.AUTH_USER_MODEL, on_delete=models.PROTECT, db_index=False, related_name="+"
+        settings.AUTH_USER_MODEL, on_delete=models.CASCADE, db_index=False, related_name="+"
     )
     sku = models.CharField(max_length=64)
     quantity = models.BigIntegerField()

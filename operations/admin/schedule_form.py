@@ -1,6 +1,7 @@
 """The form of a stored schedule."""
 
 import json
+from collections.abc import Iterator
 from contextlib import nullcontext
 from datetime import UTC, datetime
 from types import SimpleNamespace
@@ -51,6 +52,18 @@ def values_of(row: StoredSchedule) -> dict[str, Any]:
 def _named(row: StoredSchedule, payload: dict[str, Any]) -> Any:
     task = declaration.tasks.get(row.kind)
     return task_arguments.by_name(task, payload) if task else payload
+
+
+def _errors_by_field(detail: Any, kind: Kind, *path: str) -> Iterator[tuple[str, str]]:
+    """Yield a serializer's errors as (field of the form, text)."""
+    if isinstance(detail, dict | list):
+        for key, inner in detail.items() if isinstance(detail, dict) else enumerate(detail):
+            is_named = key != "non_field_errors" and not isinstance(inner, str)
+            yield from _errors_by_field(inner, kind, *path, *[str(key)] * is_named)
+    elif path == ("owner",) and "owner" not in fields_of(shape_of(kind.serializer)):
+        yield "owner", detail
+    else:
+        yield "arguments", f"Argument {'.'.join(path)}: {detail}" if path else detail
 
 
 class ScheduleForm(LateForm, forms.Form):
@@ -153,7 +166,7 @@ class ScheduleForm(LateForm, forms.Form):
             payload.check_size(kind, arguments)
             submission.input = self._validate(submission.kind, owner, arguments)
         except drf.ValidationError as error:
-            return [("arguments", json.dumps(error.detail, ensure_ascii=False))]
+            return list(_errors_by_field(error.detail, kind))
         except NotReady as error:
             return [("arguments", error.why)]
         except (BadPayload, ValueError, *MISMATCH) as error:

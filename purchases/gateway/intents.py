@@ -181,7 +181,15 @@ def as_charge(intent: stripe.PaymentIntent, *, replayed: bool = False) -> Charge
 def _disputes_are_won(payment_intent: str) -> bool:
     # ``Charge.disputed`` says only that there has been a dispute.
     disputes = client().v1.disputes.list({"payment_intent": payment_intent, "limit": 100}).data
-    return bool(disputes) and all(dispute.status in _MONEY_KEPT for dispute in disputes)
+    return bool(disputes) and all(map(_has_left_the_money, disputes))
+
+
+def _has_left_the_money(dispute: stripe.Dispute) -> bool:
+    if dispute.status != "prevented":
+        return dispute.status in _MONEY_KEPT
+    # Stripe prevents a dispute by blocking it, or by a resolution, which pays the customer back.
+    card = getattr(getattr(dispute, "payment_method_details", None), "card", None)
+    return getattr(card, "case_type", None) == "block"
 
 
 def metadata(intent: stripe.PaymentIntent, name: str) -> str:

@@ -28,9 +28,15 @@ def product() -> Product:
     )
 
 
+def send(admin: Client, product: Product, **changes: Any) -> Any:
+    """Send the form of a page that showed ``product``."""
+    shown = {name: getattr(product, name) for name in ("name", "price_minor", "currency")}
+    form = shown | {f"initial-{name}": value for name, value in shown.items()} | changes
+    return admin.post(f"/admin/inventory/product/{product.pk}/change/", form)
+
+
 def save(admin: Client, product: Product, **changes: Any) -> Product:
-    form = {"name": product.name, "price_minor": 250, "currency": "eur", "restock": "", **changes}
-    answer = admin.post(f"/admin/inventory/product/{product.pk}/change/", form)
+    answer = send(admin, product, **changes)
     assert answer.status_code == 302, answer.content
     return Product.objects.get(pk=product.pk)
 
@@ -43,6 +49,39 @@ def test_a_change_of_the_name_does_not_change_the_stock(admin: Client, product: 
 
     assert (saved.name, saved.version) == ("Another", 2)
     assert (saved.available, saved.reserved) == (10, 4)
+
+
+def test_an_earlier_page_saves_only_what_was_typed(admin: Client, product: Product) -> None:
+    save(admin, product, price_minor=900, currency="usd")
+
+    saved = save(admin, product, restock=5, name="Another")
+
+    assert (saved.price_minor, saved.currency) == (900, "usd")
+    assert (saved.available, saved.name) == (15, "Another")
+
+
+@pytest.mark.parametrize(
+    ("first", "price"), [({"price_minor": 900}, "9.00 EUR"), ({"currency": "jpy"}, "250 JPY")]
+)
+def test_an_earlier_page_cannot_change_a_newer_price(admin, product, first, price):
+    save(admin, product, **first)
+
+    assert f"has changed to {price}" in send(admin, product, price_minor=300, restock=5).text
+
+    product.refresh_from_db()
+    assert product.available == 10
+    assert price in admin.get("/admin/inventory/product/").text
+    assert save(admin, product, price_minor=300).price_minor == 300
+
+
+def test_a_new_currency_must_be_one_that_the_shop_can_charge(admin, product, settings):
+    for currency in ("eru", "EUR", ""):
+        assert list(send(admin, product, currency=currency).context["errors"]) != []
+    assert "STRIPE_ISK_UGX_IN_HUNDREDTHS" in send(admin, product, currency="isk").text
+    settings.STRIPE_ISK_UGX_IN_HUNDREDTHS = True
+    saved = save(admin, product, currency="isk")
+    settings.STRIPE_ISK_UGX_IN_HUNDREDTHS = False
+    assert save(admin, saved, restock=1).available == 11
 
 
 @pytest.mark.parametrize(("restock", "available"), [(5, 15), (-6, 4), (-7, 10)])
@@ -62,9 +101,7 @@ def test_a_number_that_no_column_holds_is_refused(
     admin: Client, product: Product, field: str
 ) -> None:
     """With an explanation beside the form."""
-    form = {"name": "A thing", "price_minor": 250, "currency": "eur", field: 2**63 - 1}
-
-    answer = admin.post(f"/admin/inventory/product/{product.pk}/change/", form)
+    answer = send(admin, product, **{field: 2**63 - 1})
 
     assert (answer.status_code, len(answer.context["errors"])) == (200, 1)
 

@@ -55,6 +55,21 @@ def test_a_sold_out_product_cannot_be_chosen(market, settings):
     assert 'id="buy" disabled' in visit(settings)[0].text
 
 
+def test_every_product_is_listed(market, settings):
+    Product.objects.bulk_create(Product(sku=sku, price_minor=1, currency="eur") for sku in "abcdef")
+    page = visit(settings)[0].text
+    assert page.count('name="sku"') == 7
+    assert f'value="{market.product.sku}" checked' in page
+
+
+def test_a_refusal_is_worded_for_the_buyer(market):
+    assert market.buy(quantity=11).error["detail"] == "Fewer than 11 pieces are in stock."
+    Product.objects.update(currency="isk")
+    assert market.buy().error["detail"] == "The shop can't take payments in ISK yet."
+    Product.objects.update(available=0)
+    assert market.buy().error["detail"] == "This product is sold out."
+
+
 @pytest.mark.usefixtures("market")
 @pytest.mark.parametrize(
     ("name", "value"), [("STOREFRONT", False), ("STRIPE_API_KEY", "sk_live_1")]
@@ -71,7 +86,7 @@ def test_it_does_not_exist_elsewhere(settings, name, value):
 def send_review(database, broker, settings):
     settings.STOREFRONT, settings.STRIPE_API_KEY = True, "sk_test_sandbox"
     settings.STRIPE_API_BASE = "http://sandbox.invalid/gateway"
-    Product.objects.create(sku="pen", price_minor=1, currency="eur")
+    Product.objects.create(sku="pen", name="Fountain pen", price_minor=1, currency="eur")
 
     def send(**fields):
         form = {"product": "pen", "text": "<b>Good</b>", **fields}
@@ -101,6 +116,11 @@ def test_a_late_reload_saves_no_second_review(monkeypatch, has_key, reviews):
     for _ in range(2):
         browser.post("/shop/reviews/new", form | {"product": "pen", "text": "Good"})
     assert (Review.objects.count(), "no-store" in page["Cache-Control"]) == (reviews, True)
+
+
+def test_reviews_name_their_products(send_review):
+    assert ">Fountain pen</option>" in Client().get("/shop/reviews/new").text
+    assert "<small>Fountain pen</small>" in send_review().text
 
 
 def test_a_line_break_is_kept_and_counts_as_one_character(send_review):

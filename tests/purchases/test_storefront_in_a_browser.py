@@ -4,13 +4,19 @@ from collections import Counter
 from urllib.parse import urlsplit
 
 import pytest
+from django.db.models import F
 from playwright.sync_api import expect
 
+from inventory.currencies import format_amount
 from inventory.models import Product
 from operations.models import Attempt, Operation
+from operations.store.controls import kind_controls
+from purchases.models import Purchase
+from purchases.operations import purchase
+from tests.lab.accepting import operator
 from tests.lab.chromium import browser, new_context, picture
 from tests.lab.waiting import wait_until
-from tests.purchases.market import KIND, Market
+from tests.purchases.market import KIND, SKU, Market
 from tests.sandbox.controls import SandboxControls
 
 __all__ = ["browser"]
@@ -29,13 +35,20 @@ def window(browser):
 
 
 @pytest.fixture
-def declines():
-    return 0
+def earlier():
+    """The statuses of the charges before the one that succeeds."""
+    return []
 
 
 @pytest.fixture
-def page(window, shared_stack, declines):
-    """The storefront. Apart from ``declines``, a test must end with one operation and charge."""
+def refusals():
+    """A test adds an item for each of its purchases that ends before it has a charge."""
+    return []
+
+
+@pytest.fixture
+def page(window, shared_stack, earlier, refusals):
+    """The storefront. Apart from those above, a test must end with one operation and charge."""
     shared_stack.env |= {"STOREFRONT": "1", "SEKALI_RETRY_BACKOFF": "1,2,4,8,16,32"}
     shared_stack.start()
     sandbox = SandboxControls(shared_stack.sandbox_url)
@@ -57,9 +70,8 @@ def page(window, shared_stack, declines):
         page.goto(f"{shared_stack.api_url}/shop/")
         yield page
     assert errors == []
-    *declined, last = (charge["status"] for charge in sandbox.charges())
-    assert (declined, last) == (["declined"] * declines, "succeeded")
-    assert purchases.count() == before + declines + 1
+    assert [charge["status"] for charge in sandbox.charges()] == [*earlier, "succeeded"]
+    assert purchases.count() == before + len(earlier) + len(refusals) + 1
     sandbox.close()
 
 
@@ -77,6 +89,61 @@ def test_a_double_click(page):
     page.dblclick("#buy")
     assert is_paid(page)
     assert page.evaluate("localStorage.length") == 0
+
+
+@pytest.mark.parametrize("moment", ["before the order", "while the order waits"])
+def test_a_buyer_pays_only_the_price_that_the_page_shows(page, refusals, moment):
+    product = Product.objects.filter(sku=SKU)
+    price = product.get().price_minor + 100
+    if moment == "before the order":
+        product.update(price_minor=price)
+        page.click("#buy")
+    else:
+        refusals.append(moment)
+        kind_controls.change(KIND, operator(), "a test", paused=True)
+        page.click("#buy")
+        shows(page, "#status", "Accepted.")
+        product.update(price_minor=price)
+        kind_controls.change(KIND, operator(), "a test", paused=False)
+    shows(page, "#status", "has changed. Nothing was charged.")
+    picture(page, "storefront-price-changed")
+
+    page.click("#another")
+    shows(page, "label:has([name=sku]:checked)", format_amount(price, "eur"))
+    product.update(available=F("available") + 1)  # a restock is no reason to refuse
+    page.click("#buy")
+    assert is_paid(page)
+    assert Purchase.objects.latest("created_at").amount == price
+    expect(page.locator("#changed")).to_be_hidden()
+
+    product.update(price_minor=price + 100)
+    page.reload()
+    assert is_paid(page)
+    expect(page.locator("#changed")).to_be_visible()
+
+
+@pytest.mark.parametrize("earlier", [["refunded"]])
+def test_a_payment_that_is_approved_while_its_purchase_is_cancelled_shows_its_refund(page):
+    page.select_option("#card", label="Asks for 3-D Secure")
+    page.click("#buy")
+    shows(page, "#status", "Waiting for your bank")
+    kind_controls.change(KIND, operator(), "a test", paused=True)
+    waiting = Operation.objects.filter(kind=KIND, state="pending")
+    wait_until(waiting.exists)
+    with page.expect_response(lambda response: response.request.method == "POST"):
+        page.click("#approve")
+    assert purchase.get(waiting.get().pk).cancel()
+    kind_controls.change(KIND, operator(), "a test", paused=False)
+
+    shows(page, "#status", "Your payment was refunded.")
+    shows(page, "#charges", "1")
+    expect(page.locator("#refunded")).to_be_visible()
+    picture(page, "storefront-refunded")
+    page.click("#another")
+    shows(page, "#status", "Nothing is ordered yet.")
+    page.click("#buy")
+    assert is_paid(page)
+    expect(page.locator("#refunded")).to_be_hidden()
 
 
 def expect_in_view(page, selector):
@@ -145,7 +212,7 @@ def test_no_second_tap_or_enter_orders_again(page):
     assert is_paid(page)
 
 
-@pytest.mark.parametrize("declines", [1])
+@pytest.mark.parametrize("earlier", [["declined"]])
 def test_a_reload_shows_a_result_beside_its_order_until_another_one_starts(page):
     page.check("[value=sku-b]")
     page.select_option("#card", label="Is declined")

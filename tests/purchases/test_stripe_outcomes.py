@@ -34,7 +34,13 @@ def test_a_424_does_not_make_a_charge_look_missing(market):
 
 @pytest.mark.parametrize(
     ("status", "is_paid"),
-    [("won", True), ("warning_closed", True), ("lost", False), ("prevented", False)],
+    [
+        ("won", True),
+        ("warning_closed", True),
+        ("lost", False),
+        ("blocked", True),
+        ("resolved", False),
+    ],
 )
 def test_a_closed_dispute_is_a_drift_only_if_the_money_is_gone(market, status, is_paid):
     key = f"{market.buy().pk}:1"

@@ -10,7 +10,7 @@ from deploy.sandbox.gateway.errors import GatewayError
 from deploy.sandbox.gateway.form_parameters import Params
 from deploy.sandbox.gateway.webhook import Webhook
 
-_CLOSED = ("lost", "prevented", *stripe_objects.REFUNDABLE)
+_CLOSED = ("lost", "resolved", *stripe_objects.REFUNDABLE)
 
 
 class Disputes:

@@ -11,8 +11,10 @@ from deploy.sandbox.database import Database
 
 #: The version of Stripe's API whose objects these are.
 API_VERSION = "2026-12-16.endive"
-#: The statuses of a dispute that leave the money with the shop.
-REFUNDABLE = ("won", "warning_closed")
+#: The outcomes of a dispute that leave the money with the shop.
+REFUNDABLE = ("won", "warning_closed", "blocked")
+#: The outcomes that Stripe reports as ``prevented``, with the ``case_type`` of each.
+_PREVENTED = {"blocked": "block", "resolved": "resolution"}
 _ALPHABET = string.ascii_letters + string.digits
 
 
@@ -95,8 +97,12 @@ def dispute(row: sqlite3.Row, status: str) -> dict[str, Any]:
         "livemode": False,
         "metadata": {},
         "payment_intent": row["intent"],
+        "payment_method_details": {
+            "type": "card",
+            "card": {"brand": "visa", "case_type": _PREVENTED.get(status, "chargeback")},
+        },
         "reason": "fraudulent",
-        "status": status,
+        "status": "prevented" if status in _PREVENTED else status,
     }
 
 

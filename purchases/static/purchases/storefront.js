@@ -4,7 +4,7 @@
 
   var headers = { Authorization: "Bearer " + document.body.getAttribute("data-token") };
   var seen = kept("seen") || { requests: [], operations: [] };
-  var sandboxCalls = {};
+  var newestCalls = {};
   var hasAnsweredBank = false;
 
   var shop = Sekali.client({
@@ -15,19 +15,22 @@
     onUpdate: showProgress,
     onEnd: function (operation) {
       if (operation.state === "done") end("Paid. The item is yours.", "good");
-      else if (operation.state !== "dead") end(operation.error ? operation.error.detail : "Cancelled.", "bad");
+      else if (operation.state === "cancelled") endCancelled(operation.id);
+      else if (operation.state !== "dead") endRefused(operation.error);
       else end("Out of retries, and you may have been charged. Replay the dead letter in the admin, then reload.", "bad");
     },
     onRetry: function () { $("retrying").hidden = false; },
     onError: function (problem) {
       // The page's token has expired, which says nothing about the order.
       if (problem.status === 401) say("Reload the page to see what has become of your order.");
-      else end(problem.detail || "The order was refused.", "bad");
+      else endRefused(problem);
     }
   });
 
   $("buy").onclick = function () {
-    submit({ sku: document.querySelector("[name=sku]:checked").value, payment_method: $("card").value });
+    var product = document.querySelector("[name=sku]:checked");
+    // With the version, the shop charges only the price that this page shows.
+    submit({ sku: product.value, expected_version: versionOf(product), payment_method: $("card").value });
   };
   $("another").onclick = function () {
     // Another tab may have begun the next order, whose key must stay.
@@ -54,6 +57,8 @@
 
   function keyOf(action) { return action.headers ? action.headers["Idempotency-Key"] : action.key; }
 
+  function versionOf(product) { return Number(product.getAttribute("data-version")); }
+
   function begin(action) {
     if (seen.key !== keyOf(action)) seen = { key: keyOf(action), requests: [], operations: [] };
     seen.order = JSON.parse(action.body);
@@ -71,6 +76,7 @@
   function showOrder() {
     Array.prototype.forEach.call(document.getElementsByName("sku"), function (product) {
       product.checked = product.value === seen.order.sku;
+      if (product.checked) $("changed").hidden = versionOf(product) === seen.order.expected_version;
     });
     $("card").value = seen.order.payment_method;
     $("choices").disabled = true;
@@ -91,6 +97,19 @@
     else if (operation.state === "pending" && operation.attempts) say("Not paid yet. The worker will try again.");
     else say("Accepted. The payment is in progress…");
     if (wasHidden && !$("challenge").hidden) reveal("challenge");
+  }
+
+  function endRefused(problem) {
+    var hasChanged = /:precondition_failed$/.test(problem.type);
+    if (hasChanged) end("The price or the name has changed. Nothing was charged. Start another order to see the change.", "bad");
+    else end(problem.detail || "The order was refused.", "bad");
+  }
+
+  // A purchase has the id of its operation. An order that never began has no purchase.
+  function endCancelled(id) {
+    call("purchase", "GET", "/api/v1/purchases/" + id, null, function (purchase) {
+      end(purchase && purchase.state === "refunded" ? "Cancelled. Your payment was refunded." : "Cancelled.", "bad");
+    });
   }
 
   function end(text, tone) {
@@ -171,8 +190,11 @@
 
   function count() {
     call("count", "GET", "sandbox?operation=" + seen.operations[0], null, function (sandbox) {
-      var paid = sandbox && sandbox.charges.filter(function (charge) { return charge.status === "succeeded"; });
-      $("charges").textContent = paid ? paid.length : "?";
+      function having(status) {
+        return sandbox.charges.filter(function (charge) { return charge.status === status; }).length;
+      }
+      $("charges").textContent = sandbox ? having("succeeded") + having("refunded") : "?";
+      $("refunded").hidden = !(sandbox && having("refunded"));
     });
   }
 
@@ -181,14 +203,14 @@
   function call(name, method, url, data, then) {
     var all = { Authorization: headers.Authorization, "Content-Type": "application/json" };
     var request = { method: method, url: url, headers: all, body: data && JSON.stringify(data) };
-    var mine = sandboxCalls[name] = {};
+    var mine = newestCalls[name] = {};
     (function send(number) {
-      if (sandboxCalls[name] !== mine) return;
+      if (newestCalls[name] !== mine) return;
       var timeout = setTimeout(Sekali.xhr(request, function (response) {
         clearTimeout(timeout);
         var mustRepeat = !response || isDropped(number) || response.status === 429 || response.status >= 500;
         if (mustRepeat) setTimeout(function () { send(number + 1); }, Math.min(250 * number, 5000));
-        else if (sandboxCalls[name] === mine) then(response.status === 200 ? JSON.parse(response.text) : null);
+        else if (newestCalls[name] === mine) then(response.status === 200 ? JSON.parse(response.text) : null);
       }), 15000);
     })(1);
   }

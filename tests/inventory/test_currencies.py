@@ -2,8 +2,8 @@
 
 import pytest
 
+from inventory.currencies import format_amount
 from inventory.limits import LARGEST_NUMBER
-from purchases.currencies import format_amount
 
 
 @pytest.mark.parametrize(
