@@ -116,7 +116,7 @@ class ProductAdmin(_ProductAdmin):
 
 @admin.register(Inventory)
 class InventoryAdmin(ReadOnlyAdmin):
-    list_display = ("owner", "revision", "version")
+    list_display = fields = ("owner", "revision", "version")
     list_select_related = ("owner",)
 
 

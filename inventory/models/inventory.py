@@ -19,6 +19,7 @@ class Inventory(models.Model):
         null=True, help_text="Of the supplier's snapshot in force; empty before the first."
     )
     version = models.PositiveIntegerField(default=0)
+    # Unused. The processes of 0.18.0 still write this column, so drop it in the next release.
     fence = models.BigIntegerField(
         default=0, help_text="The epoch that applied the snapshot; an older one comes too late."
     )

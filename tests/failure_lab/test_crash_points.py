@@ -45,7 +45,7 @@ def test_every_crash_point_is_reached(stack: Stack) -> None:
     crash.wait("woken.chosen")
     with new_client(stack.api_url) as api:
         api.post("/api/v1/purchases", {"sku": market.product.sku})
-    accept("inventory.sync", user=owner("user-1"))
+    accept("scripted.sync", user=owner("user-1"))
     backlog(200)
     accept("scripted.workflow")
     accept("scripted.split")

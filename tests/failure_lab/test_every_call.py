@@ -87,8 +87,8 @@ class Flows:
         return lambda: self.market.attempt(compensating, PURCHASE + COMPENSATION_SUFFIX)
 
     def sync(self) -> Work:
-        id = accept("inventory.sync", publish=False, user=owner(f"user-{uuid.uuid4()}"))
-        return lambda: execute(id, "inventory.sync", process="test:1")
+        id = accept("scripted.sync", publish=False, user=owner(f"user-{uuid.uuid4()}"))
+        return lambda: execute(id, "scripted.sync", process="test:1")
 
     def workflow_until_its_sleep(self) -> Work:
         id = accept("scripted.workflow", publish=False)

@@ -1,16 +1,13 @@
 """Sets what the supplier has, and syncs the stock in the test's own process."""
 
-import uuid
 from collections.abc import Mapping
 
-from django.db.models.functions import Now
-
+from inventory.tasks import sync_inventory
+from operations import testing
 from operations.models import Operation
-from operations.running.attempts import DeliveryOutcome, execute
-from tests.lab.accepting import accept, owner
+from tests.lab.accepting import owner
 from tests.sandbox.process import SandboxProcess
 
-KIND = "inventory.sync"
 USER = "demo"
 
 
@@ -21,16 +18,14 @@ def tell(supplier: SandboxProcess, revision: int, items: Mapping[str, int]) -> N
     supplier.http.put(f"/supplier/users/{USER}", json=snapshot).raise_for_status()
 
 
-def request(*, precondition: dict[str, object] | None = None) -> uuid.UUID:
-    return accept(KIND, publish=False, user=owner(USER), precondition=precondition)
+def request(versions: list[int] | None = None) -> Operation:
+    user = owner(USER)
+    return Operation.objects.get(pk=sync_inventory.apply_async([user, versions], owner=user).id)
 
 
-def attempt(id: uuid.UUID) -> DeliveryOutcome:
-    Operation.objects.filter(pk=id).update(not_before=Now())
-    return execute(id, KIND, process="test:1")
-
-
-def sync() -> Operation:
-    id = request()
-    attempt(id)
-    return Operation.objects.get(pk=id)
+def sync(versions: list[int] | None = None) -> Operation:
+    """Run a new call to its end, with all its retries."""
+    call = request(versions)
+    testing.drain(skip_waits=True, raise_errors=False)
+    call.refresh_from_db()
+    return call

@@ -41,7 +41,7 @@ def products(*skus: str) -> None:
 @pytest.mark.quick
 def test_an_inventory_is_shown_with_its_versions(api: Api) -> None:
     """Quantities are summed by sku."""
-    apply_snapshot(api.user, Snapshot(7, {"b": 1, "a": 2}), epoch=1)
+    apply_snapshot(api.user, Snapshot(7, {"b": 1, "a": 2}))
     grant(api.user, "a", 3, operation=uuid.uuid4())
 
     answer = api.get("inventory")
@@ -58,7 +58,7 @@ def test_an_inventory_is_shown_with_its_versions(api: Api) -> None:
 
 def test_a_new_user_has_an_empty_inventory(api: Api) -> None:
     """With version 0, and without the items of other users."""
-    apply_snapshot(Api("other").user, Snapshot(7, {"a": 2}), epoch=1)
+    apply_snapshot(Api("other").user, Snapshot(7, {"a": 2}))
 
     answer = api.get("inventory")
 
@@ -69,7 +69,7 @@ def test_a_new_user_has_an_empty_inventory(api: Api) -> None:
 @pytest.mark.quick
 def test_an_inventory_that_is_unchanged_is_not_sent_again(api: Api) -> None:
     """Either way there is one SQL statement after authentication."""
-    apply_snapshot(api.user, Snapshot(7, {"a": 2}), epoch=1)
+    apply_snapshot(api.user, Snapshot(7, {"a": 2}))
     etag = api.get("inventory")["ETag"]
 
     with CaptureQueriesContext(connection) as statements:
@@ -77,7 +77,7 @@ def test_an_inventory_that_is_unchanged_is_not_sent_again(api: Api) -> None:
     assert (answer.status_code, answer.content, answer["ETag"]) == (304, b"", etag)
     assert len(statements) == 2
 
-    apply_snapshot(api.user, Snapshot(8, {"a": 2}), epoch=2)
+    apply_snapshot(api.user, Snapshot(8, {"a": 2}))
     assert api.get("inventory", If_None_Match=etag).status_code == 200
 
 
@@ -98,7 +98,7 @@ def test_a_sync_of_an_inventory_that_changed_is_refused(
     api: Api, header: str | None, body: dict[str, int], status: int
 ) -> None:
     """The client shows an outdated page; nothing is stored."""
-    apply_snapshot(api.user, Snapshot(7, {"a": 2}), epoch=1)
+    apply_snapshot(api.user, Snapshot(7, {"a": 2}))
 
     answer = api.post("inventory/sync", body, **({"If_Match": header} if header else {}))
 
@@ -109,7 +109,7 @@ def test_a_sync_of_an_inventory_that_changed_is_refused(
 @pytest.mark.quick
 def test_a_replay_of_a_sync_is_answered_although_the_inventory_changed(api: Api) -> None:
     first = api.post("inventory/sync", Idempotency_Key="k", If_Match='"0"')
-    apply_snapshot(api.user, Snapshot(7, {"a": 2}), epoch=1)
+    apply_snapshot(api.user, Snapshot(7, {"a": 2}))
 
     again = api.post("inventory/sync", Idempotency_Key="k", If_Match='"0"')
 

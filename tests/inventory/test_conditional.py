@@ -74,8 +74,8 @@ def test_two_users_of_one_browser_see_their_own_inventories(api: Api) -> None:
     """Both inventories may have the same ETag. A cache that respects ``Vary`` never sends
     the ETag of the other user."""
     other = Api("other")
-    apply_snapshot(api.user, Snapshot(7, {"secret": 1}), epoch=1)
-    apply_snapshot(other.user, Snapshot(7, {"mine": 1}), epoch=2)
+    apply_snapshot(api.user, Snapshot(7, {"secret": 1}))
+    apply_snapshot(other.user, Snapshot(7, {"mine": 1}))
     browser = Browser()
     first = browser.get(api, "inventory")
     assert browser.get(api, "inventory") == first, "out of the browser's cache"
@@ -177,7 +177,7 @@ PRECONDITIONS: list[tuple[str | None, Any, int]] = [
 def test_preconditions(api: Api, ask: Ask) -> None:
     """In the header, in the body, or in both; then both must hold. An accepted one is stored
     for the worker; after a refusal nothing is stored."""
-    apply_snapshot(api.user, Snapshot(7, {"a": 2}), epoch=1)
+    apply_snapshot(api.user, Snapshot(7, {"a": 2}))
     for header, expected, status in PRECONDITIONS:
         body = {} if expected is None else {"expected_version": expected}
         with transaction.atomic():

@@ -1,23 +1,24 @@
 """The sync of a user's inventory. The test's own process makes each attempt."""
 
 import uuid
+from contextlib import closing
 
 import pytest
+from django.db import OperationalError, connection, transaction
 from pytest_django import Settings
 
-from inventory.supplier import Snapshot
+from inventory.supplier_dependency import fetch_snapshot
 from inventory.user_inventory import (
     UserInventory,
-    apply_snapshot,
     grant,
     inventory_version,
+    lock_inventory_version,
     read_inventory,
 )
-from operations import testing
+from operations import UnusableAnswer, testing
 from operations.models import DeadLetter, Operation
-from operations.running.attempts import DeliveryOutcome
 from sekali.conf import conf
-from tests.inventory.syncing import KIND, USER, attempt, request, sync, tell
+from tests.inventory.syncing import USER, request, sync, tell
 from tests.lab.accepting import accept, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
@@ -85,18 +86,16 @@ def test_a_newer_snapshot_keeps_what_was_bought(supplier: SandboxProcess) -> Non
 @pytest.mark.quick
 def test_a_failed_call_of_the_supplier_is_retried(supplier: SandboxProcess) -> None:
     supplier.faults(supplier={"mode": "error", "count": 1})
-    id = request()
 
-    assert [attempt(id), attempt(id)] == [DeliveryOutcome.RETRY, DeliveryOutcome.DONE]
+    assert (sync().state, supplier.supplier_calls()) == ("done", 2)
 
 
 def test_a_supplier_that_keeps_failing_causes_a_dead_letter(supplier: SandboxProcess) -> None:
     supplier.faults(supplier={"mode": "drop_reply"})
-    id = request()
 
-    assert [attempt(id) for _ in range(5)] == [DeliveryOutcome.RETRY] * 4 + [DeliveryOutcome.DEAD]
+    letter = DeadLetter.objects.get(operation=sync())
 
-    letter = DeadLetter.objects.get(operation_id=id)
+    assert supplier.supplier_calls() == 5
     assert (letter.category, letter.dependency) == ("dependency", "supplier")
     assert inventory_version(owner(USER)) == 0
 
@@ -108,14 +107,16 @@ def test_broken_data_of_one_user_says_nothing_about_the_supplier(
     broken = Canned(body=b'{"revision": 1, "items": [{"sku": "a", "quantity": "many"}]}')
     with canned_server(broken) as server:
         settings.SUPPLIER_URL = server.url
-        ids = [request() for _ in range(conf.SEKALI_BREAKER_MINIMUM + 1)]
-        assert {attempt(id) for id in ids} == {DeliveryOutcome.DEAD}
-    letter = DeadLetter.objects.filter(operation_id=ids[0]).get()
+        letter = DeadLetter.objects.get(operation=sync())
+        assert len(server.seen) == 1
+        for _ in range(conf.SEKALI_BREAKER_MINIMUM):  # not in drain(), which disables breakers
+            with pytest.raises(UnusableAnswer):
+                fetch_snapshot(owner(USER))
     assert (letter.category, letter.dependency) == ("data", "supplier")
     assert "Page 1, line 1: the quantity of a" in letter.message
 
     settings.SUPPLIER_URL = supplier.supplier_url
-    assert sync().state == "done"
+    assert fetch_snapshot(owner(USER)).revision == 1
 
 
 def test_a_refusal_of_the_supplier_is_not_retried(supplier: SandboxProcess) -> None:
@@ -134,11 +135,9 @@ def test_an_inventory_that_changed_before_the_attempt_is_not_synced(
     tell(supplier, 7, {"sku-1": 2})
     sync()
     tell(supplier, 8, {"sku-1": 3})
-    id = request(precondition={"versions": versions})
 
-    attempt(id)
+    operation = sync(versions)
 
-    operation = Operation.objects.get(pk=id)
     assert operation.state == state
     if state == "failed":
         assert error_code(operation) == "precondition_failed"
@@ -147,24 +146,21 @@ def test_an_inventory_that_changed_before_the_attempt_is_not_synced(
 
 def test_a_client_may_expect_an_empty_inventory(supplier: SandboxProcess) -> None:
     """As version 0; the second sync then finds another version."""
-    first, second = (request(precondition={"versions": [0]}) for _ in range(2))
-
-    assert [attempt(first), attempt(second)] == [DeliveryOutcome.DONE, DeliveryOutcome.REFUSED]
+    assert [sync([0]).state for _ in range(2)] == ["done", "failed"]
 
     assert inventory_version(owner(USER)) == 1
 
 
-def test_a_sync_changes_nothing_after_a_newer_claim(
-    supplier: SandboxProcess,
-) -> None:
-    """Even with a newer revision."""
-    tell(supplier, 7, {"sku-1": 2})
-    apply_snapshot(owner(USER), Snapshot(3, {"sku-2": 1}), epoch=2**40)
-
-    operation = sync()
-
-    assert operation.result == {"revision": 7, "applied": False, "items": 1}
-    assert read_inventory(owner(USER)) == UserInventory(3, 1, {"sku-2": 1})
+def test_a_compared_version_holds_until_the_commit(supplier: SandboxProcess) -> None:
+    sync()
+    change = "UPDATE inventory_inventory SET version = version + 1"
+    with closing(connection.copy()) as other, other.cursor() as cursor:
+        cursor.execute("SET lock_timeout = '100ms'")
+        with transaction.atomic():
+            assert lock_inventory_version(owner(USER)) == 1
+            with pytest.raises(OperationalError, match="lock timeout"):
+                cursor.execute(change)
+        cursor.execute(change)
 
 
 @pytest.mark.req("G1")
@@ -176,7 +172,7 @@ def test_a_worker_dies_during_a_sync(stack: Stack) -> None:
     worker = stack.add_worker(concurrency=3)
     for number, what in enumerate(("kill", "kill-parent"), start=1):
         crash.arm("sync.fetched", what)
-        id = accept(KIND, user=owner(USER), key=f"k{number}")
+        id = accept("scripted.sync", user=owner(USER), key=f"k{number}")
         crash.wait("sync.fetched")
         if what == "kill-parent":
             wait_until(lambda: not worker.is_running, message="the worker was to die")

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 def test_a_sync_keeps_versions_order_and_ownership(stack):
     stack.start(workers=0, dispatchers=0)
     with Customer(stack, "ann") as ann, Customer(stack, "bob") as bob:
-        apply_snapshot(ann.user.pk, Snapshot(3, {"pen": 3}), epoch=2**40)  # by an operation
+        apply_snapshot(ann.user.pk, Snapshot(3, {"pen": 3}))
         ann.own_at_supplier(7)
         assert ann.pens() == 3  # fills the cache
         assert ann.sync("a", version=0).status_code == 412

@@ -21,8 +21,8 @@ from tests.lab.accepting import owner as user
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]
 
 
-def apply(owner: int, revision: int, *, epoch: int, **items: int) -> bool:
-    return apply_snapshot(owner, Snapshot(revision, items), epoch=epoch)
+def apply(owner: int, revision: int, **items: int) -> bool:
+    return apply_snapshot(owner, Snapshot(revision, items))
 
 
 def test_the_first_version_is_0(
@@ -38,10 +38,10 @@ def test_the_first_version_is_0(
 
 def test_a_snapshot_replaces_the_one_before() -> None:
     owner, other = user(), user("other")
-    apply(other, 9, epoch=1, a=5)
+    apply(other, 9, a=5)
 
-    assert apply(owner, 1, epoch=2, a=1, b=2, unsold=3)
-    assert apply(owner, 2, epoch=3, b=4, c=1, gone=0)
+    assert apply(owner, 1, a=1, b=2, unsold=3)
+    assert apply(owner, 2, b=4, c=1, gone=0)
 
     assert read_inventory(owner) == UserInventory(2, 2, {"b": 4, "c": 1})
     assert read_inventory(other) == UserInventory(9, 1, {"a": 5})
@@ -50,20 +50,10 @@ def test_a_snapshot_replaces_the_one_before() -> None:
 @pytest.mark.req("B10")
 def test_a_snapshot_that_is_not_newer_changes_nothing() -> None:
     owner = user()
-    apply(owner, 5, epoch=1, a=1)
+    apply(owner, 5, a=1)
 
-    assert not apply(owner, 4, epoch=2, a=9)
-    assert not apply(owner, 5, epoch=3, a=9)
-
-    assert read_inventory(owner) == UserInventory(5, 1, {"a": 1})
-
-
-def test_a_snapshot_of_an_earlier_epoch_changes_nothing() -> None:
-    """A worker that was paused changes nothing, even with a newer revision."""
-    owner = user()
-    apply(owner, 5, epoch=8, a=1)
-
-    assert not apply(owner, 6, epoch=7, a=9)
+    assert not apply(owner, 4, a=9)
+    assert not apply(owner, 5, a=9)
 
     assert read_inventory(owner) == UserInventory(5, 1, {"a": 1})
 
@@ -71,12 +61,12 @@ def test_a_snapshot_of_an_earlier_epoch_changes_nothing() -> None:
 def test_a_snapshot_does_not_change_what_was_bought_here() -> None:
     """Both quantities of a sku are added up."""
     owner = user()
-    apply(owner, 1, epoch=1, a=1)
+    apply(owner, 1, a=1)
     grant(owner, "a", 2, operation=uuid.uuid4())
     grant(owner, "a", 3, operation=uuid.uuid4())
     assert read_inventory(owner) == UserInventory(1, 3, {"a": 6})
 
-    apply(owner, 2, epoch=2, b=1)
+    apply(owner, 2, b=1)
 
     assert read_inventory(owner) == UserInventory(2, 4, {"a": 5, "b": 1})
 
@@ -87,7 +77,7 @@ def test_a_grant_before_the_first_sync_creates_the_inventory() -> None:
     grant(owner, "a", 2, operation=uuid.uuid4())
 
     assert read_inventory(owner) == UserInventory(None, 1, {"a": 2})
-    assert apply(owner, 0, epoch=1), "revision 0 is newer than no revision"
+    assert apply(owner, 0), "revision 0 is newer than no revision"
 
 
 def test_an_operation_grants_once() -> None:
@@ -114,7 +104,7 @@ def test_an_operation_grants_once() -> None:
 )
 def test_the_database_refuses_what_cannot_be(wrong: dict[str, object], constraint: str) -> None:
     owner = user()
-    apply(owner, 1, epoch=1, a=1)
+    apply(owner, 1, a=1)
     line = {"sku": "b", "quantity": 1, "source": Source.SUPPLIER, "operation": None, **wrong}
 
     with pytest.raises(IntegrityError, match=constraint), transaction.atomic():

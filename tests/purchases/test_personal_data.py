@@ -46,7 +46,7 @@ def test_a_person_is_exported_and_then_erased(market: Market) -> None:
     """What was sold stays, without a name."""
     look_after_customer(market.customer)
     User.objects.filter(pk=market.customer).update(email="jane@example.org", last_name="van Doe")
-    apply_snapshot(market.customer, Snapshot(1, {"secret-hobby": 1}), epoch=1)
+    apply_snapshot(market.customer, Snapshot(1, {"secret-hobby": 1}))
     bought = market.buy(payment_method="pm_card_mastercard").pk
     failing: dict[str, Any] = {"script": ["tell"], "extra": "jane.doe"}
     dead = accept("scripted.local", publish=False, user=market.customer, **failing)

@@ -42,6 +42,8 @@ from django.db import connection, transaction
 from django.db.models import F
 from rest_framework import serializers
 
+from inventory.supplier_dependency import SUPPLIER, fetch_snapshot
+from inventory.user_inventory import apply_snapshot
 from operations import BadPayload, Claim, DependencyError, NotReady, Refused, operation
 from operations.definitions.fields import IntegerField
 from operations.store.database import persistently
@@ -298,3 +300,18 @@ def workflow(claim: Claim, payload: Payload) -> None:
     effect("woken")
     claim.map("children", local, [{"label": f"child of {claim.id}"}] * 2)
     effect("last")
+
+
+@operation(
+    "scripted.sync",
+    serializer=Script,
+    resource="inventory:user:{owner}",
+    atomic=False,
+    dependencies=(SUPPLIER.name,),
+)
+def sync(claim: Claim, _payload: Payload) -> None:
+    """The shop's sync as an operation. It has no script, and calls a real service."""
+    snapshot = fetch_snapshot(claim.owner_id)
+    with claim.fenced():
+        apply_snapshot(claim.owner_id, snapshot)
+        claim.finish()

@@ -36,7 +36,6 @@ def test_caches_lists_every_entry(
     assert ours["dimensions"] == ["owner"]
     assert ours["invalidated_by"] == [
         "celery:inventory.tasks.sync_inventory",
-        "inventory.sync",
         "purchases.purchase",
     ]
     assert all(entry["source"] and entry["fallback"] for entry in entries.values())

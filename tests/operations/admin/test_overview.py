@@ -73,11 +73,11 @@ def test_problems_come_first_and_link_to_the_runbook(chief):
 def test_a_kind_is_healthy_only_when_it_is(supplier_fails):
     assert symptoms() == ["no worker"]
     add_worker_for(registry.queues())
-    assert symptoms() == symptoms("inventory.sync") == []
+    assert symptoms() == symptoms("scripted.sync") == []
     dead_letter()
     supplier_fails()
     assert symptoms() == ["failing", "dead letters"]
-    assert symptoms("inventory.sync") == ["dependency down"]
+    assert symptoms("scripted.sync") == ["dependency down"]
 
 
 def test_the_pages_work_without_redis(chief, locks):

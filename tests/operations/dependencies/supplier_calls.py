@@ -8,7 +8,7 @@ from operations.engine.broker import get_broker
 from operations.store.waiting.messages import Envelope
 from tests.lab.accepting import accept
 
-KIND = "inventory.sync"
+KIND = "scripted.sync"
 
 
 def many(count: int) -> list[uuid.UUID]:

@@ -92,7 +92,7 @@ def test_a_rate_is_named_only_while_it_holds_the_operation(supplier_fails) -> No
 
 def test_the_circuit_breaker_of_a_dependency_is_open(supplier_fails: Callable[[], None]) -> None:
     """No worker has seen the operation yet: the dispatcher holds it back."""
-    id = accept("inventory.sync", publish=False)
+    id = accept("scripted.sync", publish=False)
     supplier_fails()
     assert why(id) == ["the circuit breaker of supplier is open"]
 

@@ -37,7 +37,7 @@ from tests.operations.store.steps import in_thread
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 #: A kind that needs a dependency.
-SYNC = "inventory.sync"
+SYNC = "scripted.sync"
 BREAKER_IS_OPEN = f"The circuit breaker of {SUPPLIER.name} is open."
 
 
