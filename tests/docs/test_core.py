@@ -36,6 +36,13 @@ KEYWORDS = {
     "leased": {"ttl", "if_held"},
     "make_durable": {"dead_letter_retention", "keep_arguments", "rerun_lost"},
 }
+#: SMTP has no idempotency key, so the mail recipes need a step and the state of a call.
+FOR_MAIL = {
+    "operations.Handle",
+    "operations.OperationNotFound",
+    "operations.current_claim",
+    "steps",
+}
 #: ``sekali``, and Django's own.
 COMMANDS = {
     "sekali",
@@ -70,7 +77,7 @@ def test_a_page_uses_only_the_core(page):
     examples = blocks(read(page))
     assert examples
     used = {name for kind, _, code in examples for name in beyond_the_core(kind, code)}
-    assert used == ({"operations.current_claim", "steps"} if page == "recipes/mail" else set())
+    assert used == (FOR_MAIL if page == "recipes/mail" else set())
 
 
 @pytest.mark.parametrize(

@@ -172,6 +172,38 @@ def test_a_mail_records_when_it_was_sent(site):
     assert site("situations.time_of_a_mail()") == [None, True]
 
 
+def test_a_mail_server_that_does_not_greet_is_tried_again(site):
+    assert site("situations.mail_server_that_does_not_greet()") == [False, 1]
+
+
+def test_a_mail_server_gets_ten_minutes_only_after_its_greeting(site):
+    assert site("situations.mail_timeouts(45)") == [45, 600]
+    assert site("situations.mail_timeouts(None)") == [30, 600]
+
+
+def test_mail_works_with_a_backend_that_has_no_connection(site):
+    assert site("situations.mail_without_smtp()") == ["Hello."]
+
+
+def test_support_finds_a_sent_mail_by_its_name(site):
+    assert site("situations.search_for_a_sent_mail('welcome-7')")
+    assert not site("situations.search_for_a_sent_mail('welcome-8')")
+
+
+def test_a_corrected_newsletter_reaches_everybody_and_replaces_only_the_cancelled_call(site):
+    inbox = ["a@newsletter.test: Corrected.", "b@newsletter.test: Corrected."]
+    assert site("situations.corrected_newsletter()") == [inbox, 3]
+
+
+@pytest.mark.parametrize("ending", ["refusal", "deletion", "no id"])
+def test_a_mail_that_is_not_known_to_be_cancelled_is_not_queued_again(site, ending):
+    assert site(f"situations.mail_renewed_after({ending!r})") == ["Corrected.", 0]
+
+
+def test_a_mail_that_may_have_arrived_is_neither_changed_nor_queued_again(site):
+    assert site("situations.mail_renewed_after('unconfirmed and cancelled')") == ["Hello.", 0]
+
+
 @pytest.mark.release
 def test_a_newsletter_goes_on_after_fifty_subscribers(site):
     assert site("situations.long_newsletter()") == [51, 51]
@@ -192,6 +224,26 @@ def test_the_last_seat_is_sold_once(site):
 def test_a_file_is_imported_in_pages_with_a_total(site):
     seen = site("situations.file_import('Żółty чай')")
     assert seen == [[500, 501], [["Pen", "Żółty чай"], [501], [None], [501]]]
+
+
+@pytest.mark.parametrize(
+    "row",
+    [
+        None,
+        {"sku": "cap"},
+        {"sku": "cap", "name": None},
+        {"sku": "c\0p", "name": "Cap"},
+        {"sku": "c" * 201, "name": "Cap"},
+    ],
+)
+def test_a_bad_row_ends_an_import_and_is_named(site, row):
+    assert site(f"situations.import_with_the_row({row!r})") == {
+        "rows_done": 2,
+        "cursor": None,
+        "error": "Row 3 needs a valid SKU and name.",
+        "names": ["Pen"],
+        "dead": 0,
+    }
 
 
 def test_an_older_import_keeps_a_newer_ones_rows(site):

@@ -23,7 +23,7 @@ class World:
         self.effects = defaultdict(list)
         self.answers = {}
         self.inbox, self.hooks = [], []
-        self.unconfirmed_mails = 0
+        self.unconfirmed_mails, self.smtp_greets = 0, True
         self.rejected_paths, self.smtp_replies = set(), []
         self.data = {
             "/stock": {"quantity": 7},
@@ -111,7 +111,8 @@ class Web(BaseHTTPRequestHandler):
 
 class Smtp(StreamRequestHandler):
     def handle(self):
-        self.reply(220)
+        if world.smtp_greets:
+            self.reply(220)
         for line in self.rfile:
             command = line[:4].upper()
             if command == b"DATA":

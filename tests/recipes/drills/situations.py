@@ -2,6 +2,7 @@
 
 import json
 import logging
+import smtplib
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
@@ -15,7 +16,11 @@ from catalog.models import Article, Import
 from catalog.tasks import start_import
 from crm import client
 from crm.models import Contact, Token
+from django.conf import settings
+from django.contrib.auth.models import User
+from django.core import mail as django_mail
 from django.db import OperationalError, connection, connections, transaction
+from django.test import Client, override_settings
 from django.utils import timezone
 from drills import moments
 from drills.faults import begin, calls, drain, empty_redis, outcome, replay
@@ -27,7 +32,8 @@ from hooks.tasks import send_event
 from invoices.models import Invoice
 from mail.models import Mail
 from mail.tasks import queue_mail
-from newsletter.models import Subscriber
+from newsletter.models import Issue, Subscriber
+from newsletter.tasks import renew_mail, send_issue
 from parcels.models import Event, Parcel
 from posts.models import Post
 from posts.tasks import change_post, publish_now
@@ -37,7 +43,7 @@ from stock.models import Product
 from stock.tasks import refresh_stock
 from usage.models import Usage
 
-from operations import testing
+from operations import Handle, testing
 from operations.celery.dispatcher import retention
 from operations.models import Attempt, DeadLetter, Operation
 
@@ -160,6 +166,89 @@ def time_of_a_mail():
     return [unsent, before <= Mail.objects.get().sent_at <= timezone.now()]
 
 
+def mail_options(**options):
+    return override_settings(
+        MAILERS={"default": {"OPTIONS": settings.MAILERS["default"]["OPTIONS"] | options}}
+    )
+
+
+def mail_server_that_does_not_greet():
+    """Return whether the first attempt has handed the mail over, and the number of copies."""
+    begin("mail")()
+    world.smtp_greets = False
+    with mail_options(timeout=0.1):
+        drain(once=True)
+    was_handed_over, world.smtp_greets = Mail.objects.get().was_handed_over, True
+    drain()
+    return [was_handed_over, len(world.inbox)]
+
+
+def mail_timeouts(timeout):
+    """Return the timeouts for the server's first and last reply."""
+    timeouts, read_reply = [], smtplib.SMTP.getreply
+
+    def note(client):
+        timeouts.append(client.sock.gettimeout())
+        return read_reply(client)
+
+    begin("mail")()
+    with mail_options(timeout=timeout), mock.patch.object(smtplib.SMTP, "getreply", note):
+        drain()
+    return [timeouts[0], timeouts[-1]]
+
+
+def mail_without_smtp():
+    begin("mail")()
+    backend = {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}
+    with override_settings(MAILERS={"default": backend}):
+        drain()
+    return [message.body for message in django_mail.outbox]
+
+
+def search_for_a_sent_mail(name):
+    """Return whether the admin lists the call of the mail ``welcome-7``."""
+    begin("mail")()
+    drain()
+    support = Client()
+    support.force_login(User.objects.get_or_create(is_staff=True, is_superuser=True)[0])
+    page = support.get("/admin/operations/operation/", {"q": name}, follow=True)
+    assert page.status_code == 200
+    return str(Operation.objects.get().pk) in page.text
+
+
+def corrected_newsletter():
+    """Both mails wait, and one's call is cancelled. The editor then starts the issue twice."""
+    begin("newsletter")()
+    drain(once=True)
+    assert Handle(Mail.objects.earliest("pk").call_id).cancel()
+    Issue.objects.update(body="Corrected.")
+    for _ in range(2):
+        send_issue.apply([Issue.objects.get().pk], throw=True)  # before any mail, as in a pause
+    drain()
+    return [sorted(world.inbox), Operation.objects.filter(kind__endswith=".send").count()]
+
+
+def mail_renewed_after(ending):
+    """Return the mail's text, and the number of new calls."""
+    begin("mail")()
+    call = Handle(Mail.objects.get().call_id)
+    if ending == "refusal":
+        world.smtp_replies.append(554)
+        drain()
+    elif ending == "unconfirmed and cancelled":
+        world.unconfirmed_mails = 1
+        drain(once=True)
+        call.cancel()
+    elif ending == "deletion":
+        Operation.objects.all().delete()
+    elif ending == "no id":
+        drain(once=True)
+        Mail.objects.update(call_id="", was_handed_over=False)
+    with transaction.atomic():
+        renew_mail("welcome-7", "a@mail.test", "Welcome", "Corrected.")
+    return [Mail.objects.get().body, len(calls("pending"))]
+
+
 def long_newsletter():
     start = begin("newsletter")
     Subscriber.objects.bulk_create(Subscriber(email=f"{n}@newsletter.test") for n in range(49))
@@ -206,6 +295,17 @@ def file_import(name):
         progress = Import.objects.values_list("rows_done", "rows_total").get()
         drain(crash="writes")
     return [progress, outcome("catalog")["result"]]
+
+
+def import_with_the_row(row):
+    """The row is the second of the second page."""
+    pen, ink = {"sku": "pen", "name": "Pen"}, {"sku": "ink", "name": "Ink"}
+    pages = [([pen], "b", 5), ([pen, row, ink], "c", 5), ([ink], None, 5)]
+    with mock.patch("catalog.tasks.read_page", side_effect=pages):
+        begin("catalog")()
+        drain()
+    job = Import.objects.values("rows_done", "cursor", "error").get()
+    return job | {"names": column(Article, "name"), "dead": len(calls("dead"))}
 
 
 def correction_overtakes_an_import():
