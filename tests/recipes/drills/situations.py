@@ -239,6 +239,8 @@ def mail_renewed_after(ending):
         world.unconfirmed_mails = 1
         drain(once=True)
         call.cancel()
+        drain()
+        assert calls("cancelled")
     elif ending == "deletion":
         Operation.objects.all().delete()
     elif ending == "no id":
