@@ -9,8 +9,8 @@ The one process that succeeds does what the file says:
 - ``stop``: SIGSTOP to this process
 - ``kill-parent``: SIGKILL to the parent, then to this process
 
-A test can thus kill one process, once, at an exact line, without a restart. The comments in
-:data:`POINTS` say how far the work has got at each point.
+A test can thus kill one process, once, at an exact line, without a restart. The tests list the
+points, and say how far the work has got at each.
 """
 
 import os
@@ -18,43 +18,11 @@ import signal
 import time
 from pathlib import Path
 
-POINTS = (
-    "accept.stored",  # the row is committed, the message is not published
-    "accept.published",
-    "claim.made",
-    "lease.acquired",
-    "handler.returned",  # the effects of an atomic handler are written, not committed
-    # A handler has committed an effect that isn't its last, but the cache isn't invalidated yet.
-    "fence.committed",
-    "step.before",
-    "step.ran",  # a step's function has returned, but nothing of the step is committed
-    "step.committed",
-    "wait.committed",  # the call is stored as sleeping, but its lease is still held
-    "settle.committed",  # the outcome is committed, but no worker is woken for the next call
-    "woken.chosen",  # a waiting call is free to start, but no worker has been woken for it
-    "attempt.over",  # all is written and released, the message is not acknowledged
-    "dispatch.taken",  # the dispatcher has chosen due calls, but has woken no worker yet
-    "dispatch.published",
-    "rescue.committed",  # the row is rescued, the lease of the lost attempt is still held
-    "run.decided",  # a step of a bulk action is made, but not committed
-    "run.committed",  # dead letters are replayed, but their calls have no messages yet
-    "message.taken",  # the worker's main process has received the message and not read it
-    "broker.forgotten",  # calls have stopped waiting for overdue messages; no worker is woken yet
-    "purchase.reserved",
-    "purchase.answered",  # the payment gateway has responded, but nothing of that is stored
-    "purchase.compensated",
-    "repair.refunded",
-    "sync.fetched",
-)
-
 _directory = os.environ.get("CRASH_DIR", "")
 
 
 def crash_point(name: str) -> None:
-    """Kill or stop this process here, if a test has asked for it.
-
-    :param name: one of :data:`POINTS`
-    """
+    """Kill or stop this process here, if a test has asked for it."""
     if _directory:
         _crash(name)
 

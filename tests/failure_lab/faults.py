@@ -15,10 +15,9 @@ from django.db.models import Max
 
 from operations.formats.choices import State
 from operations.models import Node, Operation
-from operations.observability.crashpoints import POINTS
 from sekali.conf import conf
 from tests.failure_lab.bad_jobs import fill_the_pools
-from tests.lab.crash import Crash
+from tests.lab.crash import POINTS, Crash
 from tests.lab.launching.termination import kill
 from tests.lab.process import Process
 from tests.lab.processes import Stack

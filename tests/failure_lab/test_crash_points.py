@@ -8,12 +8,11 @@ from django.utils import timezone
 
 from operations.formats.choices import RunAction
 from operations.models import Operation
-from operations.observability.crashpoints import POINTS
 from operations.operators.bulk_actions import runs
 from operations.operators.bulk_actions.letter_filter import LetterFilter
 from purchases.reconciliation.repair_operation import submit_repair
 from tests.lab.accepting import accept, backlog, operator, owner
-from tests.lab.crash import Crash
+from tests.lab.crash import POINTS, Crash
 from tests.lab.processes import Stack
 from tests.operations.api.client import new_client
 from tests.operations.calling.broker.bad_messages import KIND
