@@ -172,7 +172,7 @@ def test_the_project_keeps_its_names(host):
     said = host.shell(WHOSE + commands("check --fail-level=WARNING", "settings"))
     assert said.split()[:3] == ["Token", "ApiToken", "OperationAdmin"]
     assert said.endswith("\nthe project's own\n")
-    assert "SEKALI_CLAIM_TTL" in host.manage("sekali", "settings", "--list")
+    assert "SEKALI_CLAIM_TTL" in host.manage("sekali", "settings")
 
     add_command(host, "parcels", "doctor")
     host.append("psycopg2.py", "")

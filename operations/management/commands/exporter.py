@@ -9,7 +9,6 @@ from django.core.management.base import CommandError, CommandParser
 
 from locks.management.base import ReportCommand
 from operations.observability import traces
-from operations.observability.metrics import METRICS
 from operations.observability.readiness import tell_ready
 from operations.operators.diagnostics.checks import TAGS
 from operations.operators.diagnostics.exporter import problem_metrics
@@ -24,14 +23,8 @@ class Command(ReportCommand):
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--host", default="127.0.0.1")
         parser.add_argument("--port", type=int, default=9808)
-        parser.add_argument(
-            "--list", action="store_true", help="only print the table of docs/reference/metrics.md"
-        )
 
-    def handle(self, *_: Any, host: str, port: int, **options: Any) -> None:
-        if options["list"]:
-            self.stdout.write(_table())
-            return
+    def handle(self, *_: Any, host: str, port: int, **__: Any) -> None:
         if not conf.METRICS_TOKEN and not _is_loopback(host):
             raise CommandError(
                 f"Anyone could read the metrics on {host}: set SEKALI_METRICS_TOKEN, and give it "
@@ -55,11 +48,3 @@ def _is_loopback(host: str) -> bool:
         return host == "localhost" or ipaddress.ip_address(host).is_loopback
     except ValueError:
         return False
-
-
-def _table() -> str:
-    lines = ["| metric | type | labels | meaning |", "| --- | --- | --- | --- |"]
-    for metric in METRICS.values():
-        labels = ", ".join(f"`{label}`" for label in metric.labels)
-        lines.append(f"| `{metric.name}` | {metric.type} | {labels} | {metric.help} |")
-    return "\n".join(lines)

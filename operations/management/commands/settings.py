@@ -1,7 +1,5 @@
 """``manage.py settings``: show the current value of each setting."""
 
-import argparse
-from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any
 
@@ -16,14 +14,8 @@ class Command(ReportCommand):
     # Skip the system checks, because this command is needed most when one fails.
     requires_system_checks = ()
 
-    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        parser.add_argument(
-            "--list", action="store_true", help="print the reference as Markdown tables"
-        )
-
-    def handle(self, *_: Any, **options: Any) -> None:
-        lines = _tables() if options["list"] else _values()
-        self.stdout.write("\n".join(lines))
+    def handle(self, *_: Any, **__: Any) -> None:
+        self.stdout.write("\n".join(_values()))
 
 
 def _values() -> Iterator[str]:
@@ -37,33 +29,3 @@ def _shown(variable: env.Variable, value: Any) -> Any:
     if variable.type in (env.SECRET, env.ADDRESSES):
         return HIDDEN if value else "(not set)"
     return redact_value(value)
-
-
-def _tables() -> Iterator[str]:
-    topics: dict[str, list[env.Variable]] = defaultdict(list)
-    for variable in conf.variables():
-        topics[variable.topic].append(variable)
-    for topic, variables in topics.items():
-        yield f"\n## {topic}\n"
-        yield "| setting | type, default | meaning |"
-        yield "| --- | --- | --- |"
-        for variable in variables:
-            cells = (
-                f"`{variable.name}`",
-                f"{variable.type}; {_default(variable.default)}",
-                variable.help,
-            )
-            yield f"| {' | '.join(cells)} |"
-
-
-def _default(value: Any) -> str:
-    match value:
-        case None:
-            return "derived"
-        case "" | []:
-            return "none"
-        case bool():
-            return "1" if value else "0"
-        case list() | tuple():
-            return f"`{','.join(f'{item}' for item in value)}`"
-    return f"`{value}`"

@@ -53,7 +53,6 @@ def test_caches_lists_only_the_named_entries() -> None:
     _, why = refused("caches", "inventori")
     assert why.startswith("'inventori' is not a cache entry. Choose from: ")
     assert "inventory" in why
-    assert "--markdown" in refused("caches", "--state", "--markdown")[1]
 
 
 def test_caches_shows_counters_and_waiting_records(cached: CachedCounter) -> None:

@@ -78,13 +78,13 @@ def test_the_projects_subclass_runs(monkeypatch):
 
 def test_an_unrelated_command_of_the_same_name_does_not_run(monkeypatch):
     override(monkeypatch, "settings", BaseCommand)
-    assert "SEKALI_DEFER_LIMIT" in sekali("settings --list")
+    assert "SEKALI_DEFER_LIMIT" in sekali("settings")
 
 
 def test_a_namesake_that_cannot_be_imported_stops_an_erasure_but_no_report(db, monkeypatch, capsys):
     for name in ("settings", "erase_user"):
         monkeypatch.setitem(get_commands(), name, "missing")
-    assert "SEKALI_DEFER_LIMIT" in sekali("settings --list")
+    assert "SEKALI_DEFER_LIMIT" in sekali("settings")
     assert "is ignored" in capsys.readouterr().err
     with pytest.raises(ImportError):
         sekali("erase_user ann --reason a")
