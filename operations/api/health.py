@@ -14,7 +14,7 @@ from operations.engine.broker import get_broker
 from operations.http import problem
 from operations.observability import logs
 from operations.operators.controls.needed_servers import needs_own_broker
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 
 log = logs.get_logger(__name__)
 
@@ -34,8 +34,7 @@ def count_missing_migrations() -> int:
 
 
 def _database() -> str:
-    with sql_cursor() as cursor:
-        cursor.execute("SELECT 1")
+    fetch_tuples("SELECT 1")
     return "ok"
 
 

@@ -10,7 +10,7 @@ import time
 from django.db import transaction
 
 from operations.http.idempotency.identity import Identity
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 
 #: How long a duplicate submission waits for the first at most, in seconds from its own arrival.
 LONGEST_WAIT = 20.0
@@ -75,6 +75,4 @@ def is_only_edit(first: Identity, edit: Identity) -> bool:
 
 
 def _ask(sql: str, *values: object) -> bool:
-    with sql_cursor() as cursor:
-        cursor.execute(sql, values)  # type: ignore[arg-type]
-        return bool(cursor.fetchone()[0])
+    return bool(fetch_tuples(sql, values)[0][0])

@@ -19,7 +19,7 @@ from operations.formats.choices import LetterState, Outcome, State
 from operations.models import Attempt, DeadLetter, Operation
 from operations.operators.dead_letters.certain import Certain
 from operations.operators.search import bounded
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 
 #: The most dead letters that the warning names.
 NAMED = 10
@@ -104,9 +104,7 @@ def _on_resources(columns: QuerySet[Any, Any]) -> list[Any]:
         sql, parameters = columns.query.sql_with_params()
     except EmptyResultSet:
         return []
-    with sql_cursor() as cursor:
-        cursor.execute(_NEWER.format(letters=sql), [*parameters, NAMED])
-        return list(cursor.fetchall())
+    return fetch_tuples(_NEWER.format(letters=sql), [*parameters, NAMED])
 
 
 def _after_letters(letters: QuerySet[DeadLetter], kind: Kind) -> Iterator[Any]:

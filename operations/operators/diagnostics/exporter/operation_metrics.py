@@ -16,7 +16,7 @@ from operations.store.controls.backlog import count as count_backlog
 from operations.store.database import fetch_all
 from operations.store.ending import dependency_names
 from operations.store.housekeeping import ledger_totals
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 
 #: The most batches of attempts that one scrape adds to the totals. Each takes about 0.2 s.
 BATCHES = 10
@@ -154,9 +154,8 @@ def dead_letters() -> Samples:
         yield Sample(metrics.RUNS, count, action_and_state)
     for state, count in unfinished_runs.count_letters().items():
         yield Sample(metrics.RUN_LETTERS, count, (state,))
-    with sql_cursor() as cursor:
-        cursor.execute(_LETTERS)
-        found = {(kind, category): (count, age) for kind, category, count, age in cursor.fetchall()}
+    rows = fetch_tuples(_LETTERS)
+    found = {(kind, category): (count, age) for kind, category, count, age in rows}
     for kind in registry.kinds():
         for category in Category.values:
             found.setdefault((kind.name, category), (0, 0.0))

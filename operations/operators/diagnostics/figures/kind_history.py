@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from operations.store.housekeeping import ledger_totals
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 
 
 class Activity(NamedTuple):
@@ -100,10 +100,8 @@ def _start(step: int, points: int) -> int:
 def usage(step: int, points: int) -> tuple[dict[str, Usage], dict[str, Usage]]:
     """Return each task's usage in the period of :func:`series`, and in the period before it."""
     middle = _start(step, points)
-    with sql_cursor() as cursor:
-        parameters: Any = {"span": min(step, 3600), "since": middle - step * points, "kind": ""}
-        cursor.execute(_READ_USAGE, {**parameters, "middle": middle})
-        rows = cursor.fetchall()
+    parameters = {"span": min(step, 3600), "since": middle - step * points, "kind": ""}
+    rows = fetch_tuples(_READ_USAGE, {**parameters, "middle": middle})
 
     def of_period(*, earlier: bool) -> dict[str, Usage]:
         own = [row for is_earlier, *row in rows if is_earlier == earlier]
@@ -116,11 +114,9 @@ def usage(step: int, points: int) -> tuple[dict[str, Usage], dict[str, Usage]]:
 def run_times(kind: str, step: int, since: int) -> dict[int, Counter[int]]:
     """Count the attempts in each bucket of run time, for each interval of ``step`` seconds."""
     found: dict[int, Counter[int]] = defaultdict(Counter)
-    with sql_cursor() as cursor:
-        parameters: Any = {"span": min(step, 3600), "since": since, "kind": kind, "step": step}
-        cursor.execute(_READ_RUN_TIMES, parameters)
-        for at, bucket, attempts in cursor.fetchall():
-            found[at][bucket] = attempts
+    parameters = {"span": min(step, 3600), "since": since, "kind": kind, "step": step}
+    for at, bucket, attempts in fetch_tuples(_READ_RUN_TIMES, parameters):
+        found[at][bucket] = attempts
     return found
 
 
@@ -138,6 +134,5 @@ def percentile(buckets: Mapping[int, int], share: float) -> float:
 
 
 def _read(group: str, **parameters: Any) -> dict[Any, Activity]:
-    with sql_cursor() as cursor:
-        cursor.execute(_READ.format(group=group), parameters)
-        return {key: Activity(*values) for key, *values in cursor.fetchall()}
+    rows = fetch_tuples(_READ.format(group=group), parameters)
+    return {key: Activity(*values) for key, *values in rows}
