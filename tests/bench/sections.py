@@ -305,6 +305,23 @@ def waiting(side, options):
     ]
 
 
+def async_tasks(side, options):
+    """One worker runs 100 tasks at once, and each awaits a request of half a second."""
+
+    def case(tool, job):
+        one = side(
+            tool, workers=[f"{CELERY} --pool threads --concurrency 100"], BENCH_JOBS="celery"
+        )
+        return Case(one, methodcaller("drain_calls", _size(options, 1000), 0.5, job))
+
+    wrapped, ours, plain = cases = {
+        "Durable task with `async_to_sync()`": case("sekali", "wrapping"),
+        "Durable `async def` task": case("sekali", "awaiting"),
+        "Plain Celery with `async_to_sync()`": case("celery", "wrapping"),
+    }
+    return cases, [Comparison(ours, wrapped, 1.0, unit=CPU), Comparison(ours, plain, unit=CPU)]
+
+
 def in_flight(side, options):
     threads = _size(options, 1000)
 
@@ -797,6 +814,7 @@ SECTIONS = {
     "processes": Section("Empty jobs on few and many processes", processes, 45),
     "batches": Section("Jobs that store a row each, in batches", batches, 110),
     "waiting": Section("Jobs that wait half a second for a service", waiting, 150),
+    "async": Section("Async tasks that wait for a service", async_tasks, 90),
     "in-flight": Section("Jobs that all wait at once", in_flight, 60),
     "accept": Section("Requests", accept, 75),
     "latency": Section("Latency at half load", latency, 75),

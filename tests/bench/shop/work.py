@@ -1,9 +1,12 @@
 """The bodies of the jobs, which all tools share."""
 
+import asyncio
 import gc
 import os
 from functools import cache
+from urllib.parse import urlsplit
 
+from asgiref.sync import async_to_sync
 from django.db import connection, transaction
 from django.db.models import F
 from rest_framework import serializers
@@ -101,6 +104,20 @@ def _http():
 
 def call_service():
     return _http().request("GET", os.environ["BENCH_SERVICE"]).status
+
+
+async def awaiting(number):
+    """Makes a connection for its request, since ``wrapping`` has no loop on which to keep one."""
+    url = urlsplit(os.environ["BENCH_SERVICE"])
+    reader, writer = await asyncio.open_connection(url.hostname, url.port)
+    writer.write(f"GET {url.path} HTTP/1.1\r\n\r\n".encode())
+    await reader.readuntil(b"ok")
+    writer.close()
+    count_job()
+
+
+def wrapping(number):
+    async_to_sync(awaiting)(number)
 
 
 def waiting(number):

@@ -50,7 +50,7 @@ def record_all(requests):
 
 
 _FUNCTIONS = (work.purchase, work.noop, work.waiting, work.record, work.collect, locked)
-JOBS = {job.__name__: app.task(job) for job in _FUNCTIONS}
+JOBS = {job.__name__: app.task(job) for job in (*_FUNCTIONS, work.awaiting, work.wrapping)}
 MORE_TASKS = [
     app.task(work.noop, name=f"more_{number}")
     for number in range(int(os.environ.get("BENCH_TASKS", "0")))
