@@ -44,7 +44,7 @@ class ProductForm(_ProductForm):
         super().__init__(*args, **kwargs)
         # Make ``changed_data`` compare with what the page showed, and not with the current row.
         for name in self.fields.keys() - {"restock"}:
-            self.fields[name].show_hidden_initial = self.instance.pk is not None
+            self.fields[name].show_hidden_initial = not self.instance._state.adding
 
     def clean_price_minor(self) -> int:
         price: int = self.cleaned_data["price_minor"]
@@ -67,7 +67,7 @@ class ProductForm(_ProductForm):
     def clean(self) -> None:
         """Refuse a new price or currency if either has changed since the page was opened."""
         super().clean()
-        if self.instance.pk is None or not _PRICE & set(self.changed_data):
+        if self.instance._state.adding or not _PRICE & set(self.changed_data):
             return
         current = Product.objects.select_for_update(no_key=True).get(pk=self.instance.pk)
         shown = {name: self.data.get(self[name].html_initial_name) for name in _PRICE}

@@ -116,7 +116,8 @@ def test_broken_data_of_one_user_says_nothing_about_the_supplier(
     assert "Page 1, line 1: the quantity of a" in letter.message
 
     settings.SUPPLIER_URL = supplier.supplier_url
-    assert fetch_snapshot(owner(USER)).revision == 1
+    tell(supplier, 7, {"sku-1": 2})
+    assert fetch_snapshot(owner(USER)).revision == 7
 
 
 def test_a_refusal_of_the_supplier_is_not_retried(supplier: SandboxProcess) -> None:

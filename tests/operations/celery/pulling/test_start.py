@@ -61,7 +61,7 @@ def test_before_migrate_it_says_so_once_and_waits(stack, command):
 @pytest.mark.release
 @pytest.mark.parametrize("pool", [[], ["--threads=2"]])
 def test_it_obeys_a_pause_that_is_older_than_its_kinds(stack, pool):
-    pauses.pause(operator(), "A deploy", kinds=["inventory.*"])
-    Pause.objects.update(patterns=["guest.*", "inventory.*"])
+    pauses.pause(operator(), "A deploy", kinds=["scripted.*"])
+    Pause.objects.update(patterns=["guest.*", "scripted.*"])
     django(stack, "sekali_worker", "-c1", "--no-dispatcher", *pool)
     wait_until(KindControl.objects.filter(kind="guest.talk", paused=True).exists)
