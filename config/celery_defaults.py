@@ -7,7 +7,7 @@ from typing import Any
 
 from kombu.entity import Exchange, Queue
 
-from operations.celery.pulling.celery_settings import of_broker
+from operations.engine.broker.celery_settings import of_broker
 from sekali import env
 from sekali.conf import conf
 

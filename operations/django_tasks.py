@@ -16,6 +16,7 @@ from django.utils.module_loading import import_string
 
 from operations.definitions import Kind, invocation
 from operations.definitions.hidden_parameters import Parameters
+from operations.engine.attempts import soft_time_limit
 from operations.engine.definitions.registration import register
 from operations.engine.enqueueing import Enqueuer
 from operations.errors import BadPayload, ClaimLost, NotReady
@@ -24,7 +25,6 @@ from operations.models import Attempt, Operation
 from operations.observability import tracebacks
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import TRACEBACK_LIMIT, storable
-from operations.running.attempts import soft_time_limit
 from operations.running.attempts.claim import Claim
 from operations.running.attempts.endings import ending_of, stops_process
 from operations.store.database import patiently

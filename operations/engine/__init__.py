@@ -1,7 +1,12 @@
-"""The engine of ``@operation``. A Celery task needs nothing from this package.
+"""The engine of ``@operation``. To follow a Celery task, you need nothing from this package.
 
-- ``decorator`` is ``@operation``, and ``enqueueing`` its ``enqueue()``. Start there.
-- ``definitions`` reads and checks an operation's options.
-- ``broker`` sends the wake-ups that make workers fetch calls.
-- ``store`` has the SQL with which those workers choose their next calls.
+This is the life of one call:
+
+1. ``decorator`` is ``@operation``, and ``definitions`` reads and checks its options.
+2. ``enqueueing`` stores the call, and ``broker`` sends a *wake-up* after the commit.
+3. In a worker, ``pulling`` receives that message, and claims calls with the SQL in ``store``.
+4. ``attempts`` runs the handler.
+
+The core reaches this package in three ways: through ``calling.broker.waking``, through the methods
+of a ``Kind``, and through the bootsteps that ``celery.application`` names.
 """

@@ -10,9 +10,9 @@ from django.contrib.auth.models import Group
 from django.db import DataError, connection, transaction
 
 from operations import current_claim
+from operations.engine.attempts.session import Session
 from operations.models import Operation
 from operations.running.attempts.progress import Reporter
-from operations.running.attempts.session import Session
 from tests.contract import feature
 from tests.lab.waiting import wait_until
 

@@ -24,6 +24,7 @@ MAPPED = [
     "operations/operators/search",
     "operations/calling",
     "operations/engine",
+    "operations/engine/attempts",
     "operations/engine/broker",
     "operations/engine/definitions",
     "operations/engine/store",

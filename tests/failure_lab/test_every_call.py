@@ -14,6 +14,7 @@ from django.db.models.functions import Now
 from pytest_django import Settings
 
 from operations.calling.submission import submit
+from operations.engine.attempts.executor import execute
 from operations.engine.broker import get_broker
 from operations.formats.choices import RunAction
 from operations.formats.names import COMPENSATION_SUFFIX
@@ -21,7 +22,7 @@ from operations.models import Operation, ReplayRun, Step
 from operations.observability import crashpoints
 from operations.operators.bulk_actions import runs
 from operations.operators.bulk_actions.letter_filter import LetterFilter
-from operations.running.attempts import complete_rescue, execute
+from operations.running.attempts import complete_rescue
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store import database
 from operations.store.ending import rescue

@@ -106,7 +106,7 @@ _PLATFORM = {
         "whitenoise.middleware",
     ),
     "dispatcher": ("django_redis.cache", "operations.management.commands.dispatch"),
-    "worker": ("operations.management.commands.sekali_worker", "operations.celery.pulling.startup"),
+    "worker": ("operations.management.commands.sekali_worker", "operations.engine.pulling.startup"),
 }
 #: The largest request: arguments and environment as JSON.
 REQUEST_BYTES = 200_000

@@ -18,8 +18,10 @@ CONTRACTS = tomllib.loads((TREE / "pyproject.toml").read_text())["tool"]["import
 ALLOWED = {
     # Pytest loads this module in every run, and it loads the audit only for the flag.
     "sekali.pytest_plugin": "operations.testing.faults.",
+    # Celery takes bootsteps by name, and ``make_durable()`` runs before ``apps.py`` could add them.
+    "operations.celery.application": "operations.engine.pulling.startup",
     # The text is compared with the modules of a traceback, and never imported.
-    "operations.observability.sentry": "operations.celery",
+    "operations.observability.sentry": ("operations.celery", "operations.engine.pulling"),
 }
 
 
@@ -97,7 +99,8 @@ def test_no_string_evades_the_layers():
             "import_string('operations.operators.diagnostics.flower.prepare')",
             True,
         ),
-        ("operations.celery.pulling.task", "PATH = 'operations.http.schema:key_header'", True),
+        ("operations.celery.child.run", "PATH = 'operations.http.schema:key_header'", True),
+        ("operations.http.api_view", "PATH = 'operations.engine.decorator:operation'", True),
         ("operations.definitions.drf", "import_module(f'operations.models.{name}')", True),
         ("locks.apps", "import_module('operations.store')", True),
         ("sekali.conf", "instantiate('operations.admin.overview:Page')", True),

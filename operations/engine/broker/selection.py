@@ -5,22 +5,17 @@ dispatcher wakes it.
 """
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 from operations.store.waiting.messages import Envelope
-from sekali import lazy
 from sekali.conf import conf
 from sekali.in_memory import is_in_memory
+lazy from operations.engine.broker import sending
 lazy from operations.engine.broker.interface import Broker
+lazy from operations.engine.broker.memory import MemoryBroker
+lazy from operations.store.accepting.deployments import list_applications
 
-_applications = lazy.function("operations.store.accepting.deployments:list_applications")
-_memory_broker = lazy.function("operations.engine.broker.memory:MemoryBroker")
-
-#: Returns whether an application of the project is suitable. ``operations/apps.py`` sets this.
-carries_wake_ups: Callable[[Any], bool] = lambda _: False  # noqa: E731
-#: Returns the broker of an application, or of Sekali's own for None. ``apps.py`` sets this too.
-broker_of: Callable[[Any], Broker] = lambda _: _memory_broker("memory://")  # noqa: E731
 #: In a worker that knows the operations, that worker's application.
 worker_application: Any = None
 
@@ -31,18 +26,18 @@ _brokers: dict[tuple[object, ...], Broker] = {}
 
 def application() -> Any:
     """Return the project's first suitable application, or None if Sekali's own is needed."""
-    return next(filter(carries_wake_ups, _applications()), None)
+    return next((app for app in list_applications() if sending.carries_wake_ups(app)), None)
 
 
 def get_broker() -> Broker:
     """Return this process's broker. A forked child gets its own, as sockets cannot be shared."""
     url = conf.BROKER_URL
-    key = os.getpid(), url, conf.is_given("BROKER_URL"), worker_application, *_applications()
+    key = os.getpid(), url, conf.is_given("BROKER_URL"), worker_application, *list_applications()
     if key not in _brokers:
         if worker_application is None and is_in_memory(url):
-            _brokers.setdefault(key, _memory_broker(url))
+            _brokers.setdefault(key, MemoryBroker(url))
         else:
-            _brokers.setdefault(key, broker_of(worker_application or application()))
+            _brokers.setdefault(key, sending.CeleryBroker(worker_application or application()))
     return _brokers[key]
 
 

@@ -6,7 +6,7 @@ from contextlib import suppress
 from django.db import InternalError
 
 from operations.observability.stored_text import storable
-from operations.running.attempts.plain_session import PlainSession
+from operations.running.attempts.session import PlainSession
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.running import steps
 

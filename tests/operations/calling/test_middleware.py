@@ -15,11 +15,11 @@ from rest_framework.test import APIRequestFactory, force_authenticate
 from operations import Handle, Refused, operation, submit, testing
 from operations.api import SubmitView
 from operations.calling import schedules
+from operations.engine.attempts.executor import execute
 from operations.models import DeadLetter, Operation
 from operations.operators.dead_letters import review
 from operations.operators.diagnostics.checks import check_middleware
 from operations.operators.erasure import personal_data
-from operations.running.attempts.executor import execute
 from operations.store.controls.audit import Author
 from tests.operations.running.attempts.running import failures, row, write, written
 

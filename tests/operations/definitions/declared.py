@@ -8,8 +8,8 @@ from rest_framework import serializers
 
 from operations import operation
 from operations.definitions import Kind, registry
+from operations.engine.attempts.executor import execute
 from operations.models import Operation
-from operations.running.attempts import execute
 
 
 class Inner(serializers.Serializer[Any]):

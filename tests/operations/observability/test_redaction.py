@@ -16,6 +16,7 @@ from pydantic import SecretBytes, SecretStr
 from sentry_sdk.types import Event
 from urllib3.util import parse_url
 
+from operations.engine.attempts.executor import execute
 from operations.models import Attempt, DeadLetter
 from operations.observability import redaction, sentry
 from operations.observability.logs import JSONFormatter
@@ -23,7 +24,7 @@ from operations.observability.redaction import HIDDEN, hiding, redact, redact_va
 from operations.observability.signature import normalised
 from operations.operators.dead_letters.representation import LetterDetails
 from operations.operators.diagnostics.figures.history import history
-from operations.running.attempts import DeliveryOutcome, execute
+from operations.running.attempts import DeliveryOutcome
 from tests.lab.accepting import accept
 from tests.operations.observability.samples import SECRETS
 

@@ -6,10 +6,10 @@ from django.test import Client
 from pytest_django import Settings
 
 from locks.models import InvalidationRecord
+from operations.engine.attempts.executor import execute
 from operations.models import Operation
 from operations.operators.dead_letters import review
 from operations.operators.diagnostics.figures.history import history
-from operations.running.attempts import execute
 from operations.store.accepting import acceptance
 from operations.store.ending import deferral
 from operations.store.ending.ending_types import Defer

@@ -5,8 +5,9 @@ from unittest import mock
 import pytest
 from django.db import OperationalError, connection, transaction
 
+from operations.engine.attempts.executor import execute
 from operations.models import Attempt
-from operations.running.attempts import DeliveryOutcome, execute
+from operations.running.attempts import DeliveryOutcome
 from operations.store.database import CONTENTION_TRIES, DatabaseUnavailable, RowLocked, persistently
 from operations.store.waiting.outbox import enqueue_due
 from tests.lab.accepting import accept

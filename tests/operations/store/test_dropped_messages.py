@@ -8,11 +8,11 @@ from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import operation
+from operations.engine.attempts.executor import Executor
+from operations.engine.attempts.session import Session
 from operations.engine.broker import get_broker
 from operations.engine.store.candidates import Candidates
 from operations.models import Operation
-from operations.running.attempts.executor import Executor
-from operations.running.attempts.session import Session
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.housekeeping import prune
 from operations.store.waiting import outbox

@@ -23,10 +23,10 @@ from hypothesis.strategies import booleans, fixed_dictionaries, integers, lists,
 
 from operations import operation
 from operations.definitions import registry
+from operations.engine.attempts.executor import Executor
+from operations.engine.attempts.session import Session
 from operations.engine.store.batch_candidates import BatchCandidates
 from operations.models import Operation, RateStart, ThrottledKey
-from operations.running.attempts.executor import Executor
-from operations.running.attempts.session import Session
 from operations.store.accepting import acceptance
 from operations.store.claiming import claims, next_up, rates
 from operations.store.controls import kind_controls

@@ -10,13 +10,13 @@ from django.db.models.functions import Now
 from locks import Lease
 from operations import operation
 from operations.calling.schedules import Scheduler
+from operations.engine.attempts.executor import Executor
+from operations.engine.attempts.session import Session
 from operations.engine.broker import get_broker
 from operations.engine.store.candidates import Candidates
 from operations.engine.store.first_due import Fronts
 from operations.models import Operation, Schedule, Step
 from operations.operators.diagnostics.doctor import work
-from operations.running.attempts.executor import Executor
-from operations.running.attempts.session import Session
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.claiming import claims
 from operations.store.running import steps

@@ -4,7 +4,12 @@ from pkgutil import resolve_name
 
 #: Where a name has been, from the newest release to the oldest.
 PATHS = {
-    "execute": ["running.attempts:execute", "attempts:execute", "executor:execute"],
+    "execute": [
+        "engine.attempts.executor:execute",
+        "running.attempts:execute",
+        "attempts:execute",
+        "executor:execute",
+    ],
     "submit": ["calling.submission:submit", "submission:submit", "intake:submit"],
     "review": ["operators.dead_letters.review", "dead_letters.review", "review"],
     "tokens": ["http.tokens", "tokens"],

@@ -8,7 +8,7 @@ from deploy.local.ports import HOST
 from deploy.local.private_files import private_directory
 from deploy.local.server_account import server_account
 from deploy.local.servers.server_files import ServerFiles
-from operations.celery.pulling.celery_settings import of_broker
+from operations.engine.broker.celery_settings import of_broker
 from sekali.conf import conf
 from tests.lab.accepting import accept
 from tests.lab.outcome import expect_done_once

@@ -4,9 +4,9 @@ import pytest
 from celery import Celery
 
 from deploy.local import platform_commands
-from operations.celery.pulling.sending import CeleryBroker, carries_wake_ups
 from operations.engine.broker import get_broker, selection
 from operations.engine.broker.messages import Outgoing, queue_name
+from operations.engine.broker.sending import CeleryBroker, carries_wake_ups
 from operations.models import Node, Operation
 from operations.store.controls import workers
 from tests.lab.accepting import accept

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from operations.celery.pulling import own_application
+from operations.engine.broker import own_application
 from tests.lab.processes import Stack
 from tests.operations.celery.pulling.celery_command import celery, run_celery
 

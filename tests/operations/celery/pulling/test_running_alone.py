@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from operations.celery.pulling.threads.attempts import Gate
+from operations.engine.pulling.threads.attempts import Gate
 from operations.models import DeadLetter
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.celery.pulling.threaded.helpers import ended, jobs, labels, start, supervise

@@ -12,7 +12,7 @@ from celery import current_app
 from django.core.management import CommandError, call_command
 
 from deploy.local import TREE
-from operations.celery.pulling import own_application
+from operations.engine.broker import own_application
 from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
 from tests.operations.calling.broker.bad_messages import message_of

@@ -21,8 +21,8 @@ from kombu.exceptions import EncodeError
 
 from operations import NotAccepting, QuotaUsedUp, operation, testing
 from operations.celery.dispatcher import dispatching
+from operations.engine.attempts import executor
 from operations.models import Operation
-from operations.running.attempts import executor
 from operations.store.controls import kind_controls
 from tests.lab.accepting import operator
 from tests.operations.celery import tasks as celery_tasks

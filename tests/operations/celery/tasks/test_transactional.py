@@ -16,9 +16,9 @@ from operations import DatabaseUnavailable, operation, testing
 from operations.celery import make_durable
 from operations.celery.caller import database as caller_database
 from operations.celery.tasks import declaration
+from operations.engine.attempts import executor
 from operations.models import Operation
 from operations.operators.tasks.by_hand import CallForm
-from operations.running.attempts import executor
 from operations.store.controls.audit import Author
 from tests.lab.connecting import connected_with
 from tests.lab.waiting import PATIENCE

@@ -4,7 +4,7 @@ import pytest
 from django.db import connection, connections
 from django.db.backends.signals import connection_created
 
-from operations.running.attempts import session
+from operations.engine.attempts import session
 from operations.store.database.swapping import make_default
 
 

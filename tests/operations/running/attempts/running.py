@@ -6,8 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 from django.db import connection
 
+from operations.engine.attempts.executor import execute
 from operations.models import Attempt, Operation
-from operations.running.attempts import execute, stored_log
+from operations.running.attempts import stored_log
 from tests.lab.scripted.models import Effect
 
 

@@ -12,8 +12,10 @@ from django.db import connection, transaction
 from operations import Claim, Refused
 from operations import operation as declare
 from operations.definitions import registry
+from operations.engine.attempts import soft_time_limit
+from operations.engine.attempts.executor import execute
 from operations.models import Attempt, Operation
-from operations.running.attempts import DeliveryOutcome, execute, soft_time_limit
+from operations.running.attempts import DeliveryOutcome
 from tests.lab.accepting import accept
 from tests.lab.scripted.models import Effect
 

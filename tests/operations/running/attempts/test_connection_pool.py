@@ -5,8 +5,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from operations.celery.pulling.threads.connection_pool import NotAdmitted, Pool, Use
-from operations.running.attempts import soft_time_limit
+from operations.engine.attempts import soft_time_limit
+from operations.engine.pulling.threads.connection_pool import NotAdmitted, Pool, Use
 from tests.lab.waiting import wait_until
 
 pytestmark = pytest.mark.slow

@@ -13,10 +13,11 @@ from django.db import connection, connections
 from django.utils import translation
 
 from operations import OperationFailed, Refused, operation
+from operations.engine.attempts import soft_time_limit
 from operations.models import Attempt
 from operations.observability import logs
 from operations.observability.redaction import redact
-from operations.running.attempts import awaiting, event_loop, soft_time_limit
+from operations.running.attempts import awaiting, event_loop
 from operations.testing import drain
 from tests.lab.waiting import wait_until
 from tests.operations.running.attempts.running import (

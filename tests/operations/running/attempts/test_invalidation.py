@@ -13,8 +13,9 @@ from inventory.caches import INVENTORY
 from locks.cache import Overloaded, invalidation_records
 from locks.models import InvalidationRecord
 from operations import operation
+from operations.engine.attempts.executor import execute
 from operations.models import Operation
-from operations.running.attempts import DeliveryOutcome, execute
+from operations.running.attempts import DeliveryOutcome
 from tests.lab.accepting import accept, owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack

@@ -13,7 +13,7 @@ from datetime import timedelta
 import pytest
 
 from operations import Claim, NotReady, Refused, operation
-from operations.running.attempts import execute
+from operations.engine.attempts.executor import execute
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "broker", "locks", "own_kinds")]
 

@@ -15,7 +15,7 @@ from django.utils import timezone, translation
 from psycopg import IsolationLevel
 
 from operations import Refused, operation
-from operations.running.attempts.session import Session
+from operations.engine.attempts.session import Session
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import wait_until
 from tests.operations.running.attempts.running import (
@@ -102,7 +102,7 @@ def test_a_handler_without_queries_is_retried_when_its_session_dies(as_worker):
 
 
 def test_a_failure_to_set_settings_aside_reports_its_cause(as_worker, monkeypatch):
-    monkeypatch.setattr("operations.running.attempts.session.settling", lambda _: "SELECT 1 / 0;")
+    monkeypatch.setattr("operations.engine.attempts.session.settling", lambda _: "SELECT 1 / 0;")
     setter = operation("t.set")(lambda: sql("SET work_mem = 999"))
     as_worker()
     assert attempt(setter.enqueue()).state == "pending"

@@ -10,8 +10,8 @@ from django.db.models import Count, F, Func, Max, Value
 from django.db.models.functions import Cast, Coalesce, Lower, Now, TruncDay
 
 from operations import operation, testing
+from operations.engine.attempts.session import Session
 from operations.running.attempts import session_changes
-from operations.running.attempts.session import Session
 from operations.running.attempts.session_changes import Reach, reach_of
 from operations.store.database import deadline
 from tests.lab.proxy import Proxy

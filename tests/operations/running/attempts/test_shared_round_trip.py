@@ -12,12 +12,12 @@ from django.utils import timezone
 
 from operations import operation
 from operations.celery.caller import hooks
-from operations.celery.pulling import turn as pulling
 from operations.definitions import registry
+from operations.engine.attempts.executor import Executor
+from operations.engine.attempts.session import Session
+from operations.engine.pulling import turn as pulling
 from operations.engine.store import candidates
 from operations.models import Attempt, Heartbeat, KindControl, Operation
-from operations.running.attempts.executor import Executor
-from operations.running.attempts.session import Session
 from operations.store.claiming import next_up
 from operations.store.database.prepared import Plans
 from tests.lab.waiting import wait_until

@@ -8,7 +8,7 @@ from django.db import connection, connections, transaction
 from django_tenants.postgresql_backend.base import DatabaseWrapper
 
 from operations import Refused, operation, testing
-from operations.running.attempts import tenants
+from operations.engine.attempts import tenants
 from tests.lab.scripted.models import Counter
 from tests.operations.running.attempts.running import attempt, failures, sql
 

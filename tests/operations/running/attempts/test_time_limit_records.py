@@ -9,9 +9,9 @@ from billiard.exceptions import SoftTimeLimitExceeded
 
 from locks.leases.renewal_thread import RenewalThread
 from operations import operation
+from operations.engine.attempts import safe_points, soft_time_limit
 from operations.models import DeadLetter
 from operations.operators.diagnostics.figures.history import history
-from operations.running.attempts import safe_points, soft_time_limit
 from tests.lab.waiting import PATIENCE
 from tests.operations.running.attempts.running import attempt
 

@@ -7,10 +7,10 @@ from django.contrib.auth.models import Permission
 from django.db import IntegrityError
 
 from operations import operation
+from operations.engine.attempts.executor import Executor
+from operations.engine.attempts.session import Session
 from operations.engine.store.batch_candidates import BatchCandidates
 from operations.models import Operation
-from operations.running.attempts.executor import Executor
-from operations.running.attempts.session import Session
 from tests.lab.scripted.caches import COUNTER
 from tests.lab.scripted.models import Counter
 

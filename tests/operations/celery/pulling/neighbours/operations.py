@@ -12,8 +12,9 @@ from django.utils.translation import trans_real
 from sentry_sdk.transport import Transport
 
 from operations import operation
+from operations.engine.attempts import session
 from operations.observability import logs, redaction
-from operations.running.attempts import heartbeat, session, stored_log
+from operations.running.attempts import heartbeat, stored_log
 
 log = logging.getLogger(__name__)
 everybody = threading.Barrier(3, timeout=50)

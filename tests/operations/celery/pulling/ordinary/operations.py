@@ -15,7 +15,7 @@ from django.db import connection, transaction
 from django.db.models import Func, TextField
 
 from operations import operation
-from operations.running.attempts import soft_time_limit
+from operations.engine.attempts import soft_time_limit
 from operations.store.database import fetch_one
 from tests.lab.scripted.models import Counter, Effect
 from tests.operations.celery.pulling.threaded.operations import select, write

@@ -9,7 +9,7 @@ from django.db import transaction
 
 from locks import Lease
 from operations import operation
-from operations.running.attempts import soft_time_limit
+from operations.engine.attempts import soft_time_limit
 from tests.lab.scripted.models import Effect
 from tests.operations.celery.pulling.threaded.operations import select, wait_at, write
 

@@ -9,8 +9,8 @@ from django.contrib.auth.models import Group
 from django.db import connection
 
 from operations import Refused, operation
-from operations.celery.pulling import slot
-from operations.celery.pulling.threads import pool
+from operations.engine.pulling import slot
+from operations.engine.pulling.threads import pool
 from operations.models import Operation
 from tests.lab.waiting import wait_until
 

@@ -8,10 +8,10 @@ import psycopg
 from django.db import connections
 
 from locks.transactions import close_at_once
-from operations.celery.pulling.threads.borrower import Borrower
-from operations.celery.pulling.threads.connection_pool import Use
-from operations.running.attempts import soft_time_limit
-from operations.running.attempts.session import Session
+from operations.engine.attempts import soft_time_limit
+from operations.engine.attempts.session import Session
+from operations.engine.pulling.threads.borrower import Borrower
+from operations.engine.pulling.threads.connection_pool import Use
 from operations.store.database import deadline
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from operations.celery.pulling import task_events
+from operations.engine.pulling import task_events
 from operations.running.attempts import complete_rescue, publish_woken
 from operations.store.ending.rescue import Rescued
 from operations.store.waiting.messages import Envelope

@@ -17,11 +17,11 @@ from kombu.entity import Exchange, Queue
 
 from operations.celery.caller import left_out
 from operations.celery.calls import addresses
-from operations.celery.pulling import slot, task, task_events, wake_up
-from operations.celery.pulling.threads.pool import Threads
 from operations.definitions import registry
 from operations.engine.broker import selection
 from operations.engine.broker.messages import queue_name
+from operations.engine.pulling import slot, task, task_events, wake_up
+from operations.engine.pulling.threads.pool import Threads
 from operations.formats.names import QUEUE_PREFIX, TASK_PREFIX
 from operations.store.accepting import deployments
 

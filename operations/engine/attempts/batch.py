@@ -8,9 +8,9 @@ from types import SimpleNamespace
 from typing import Any
 
 from operations.definitions import Kind, invocation
+from operations.engine.attempts.session import Session
 from operations.errors import BadPayload, BadResult, NotReady
 from operations.running.attempts.claim import Claim
-from operations.running.attempts.session import Session
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.ending.ending_types import Done
 

@@ -21,13 +21,14 @@ from celery.result import allow_join_result
 from django.db import connections
 
 from operations.celery.child.session import not_closing
-from operations.celery.pulling import processes
-from operations.celery.pulling.threads.pool import Threads
-from operations.celery.pulling.turn import TURN, AnyExecutor
 from operations.definitions import Kind
+from operations.engine.attempts import session, soft_time_limit
+from operations.engine.attempts.executor import Executor
+from operations.engine.pulling import processes
+from operations.engine.pulling.threads.pool import Threads
+from operations.engine.pulling.turn import TURN, AnyExecutor
 from operations.observability import traces
-from operations.running.attempts import session, soft_time_limit, stored_log
-from operations.running.attempts.executor import Executor
+from operations.running.attempts import stored_log
 from operations.store.database import forks, left_loop
 from operations.store.database.swapping import as_default
 

@@ -11,8 +11,8 @@ from typing import Any
 
 from operations.calling.broker.errors import BrokerUnavailable
 from operations.celery.calls import addresses, connections, publishing
-from operations.celery.pulling import celery_settings, own_application
-from operations.engine.broker import Broker
+from operations.engine.broker import celery_settings, own_application
+from operations.engine.broker.interface import Broker
 from operations.engine.broker.messages import BODY, Outgoing, queue_name
 from sekali.conf import conf
 

@@ -19,13 +19,14 @@ from functools import partial
 import psutil
 from django.db import Error
 
-from operations.celery.pulling import processes
-from operations.celery.pulling.lost_claims import Ending, end_claims
-from operations.celery.pulling.threads import programs
-from operations.celery.pulling.threads.pooled_session import PooledSession
+from operations.engine.attempts import soft_time_limit
+from operations.engine.pulling import processes
+from operations.engine.pulling.lost_claims import Ending, end_claims
+from operations.engine.pulling.threads import programs
+from operations.engine.pulling.threads.pooled_session import PooledSession
 from operations.errors import ClaimLost
 from operations.observability import logs, traces
-from operations.running.attempts import Claim, soft_time_limit
+from operations.running.attempts import Claim
 from operations.store.database import deadline
 from operations.store.database.dedicated import dedicated
 from operations.store.ending import rescue

@@ -33,8 +33,8 @@ from django.db import InternalError
 from django.db.transaction import TransactionManagementError
 from psycopg.pq import TransactionStatus
 
+from operations.engine.attempts import safe_points
 from operations.observability import logs
-from operations.running.attempts import safe_points
 from operations.store.database.prepared import was_cancelled
 
 log = logs.get_logger(__name__)

@@ -9,7 +9,7 @@ from typing import Any
 from celery import Celery
 
 from operations.celery.application import add_worker_steps
-from operations.celery.pulling import celery_settings
+from operations.engine.broker import celery_settings
 from sekali.conf import conf
 
 
@@ -40,7 +40,7 @@ def _for_broker(_url: str) -> Application:
         "event_exchange": f"{prefix}celeryev",
         # A quorum queue stays available while one node of a RabbitMQ cluster is down.
         "task_create_missing_queue_type": "quorum",
-        "worker_consumer": "operations.celery.pulling.own_consumer:Consumer",
+        "worker_consumer": "operations.engine.broker.own_consumer:Consumer",
         "worker_proc_alive_timeout": 30.0,
     }
     # Leave out Celery's Django fixup, since a management command has already set Django up.

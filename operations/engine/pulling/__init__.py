@@ -4,8 +4,6 @@ An operation's message is only a *wake-up*. The process or thread that gets one 
 operation's next calls from PostgreSQL for a short time, which is called its *turn*.
 
 ===================  ==========================================================================
-``sending``          chooses the Celery application, and publishes wake-ups to its broker
-``own_application``  the application for a project whose own application can't carry wake-ups
 ``startup``          registers the operations in a worker, and chooses the queues that it reads
 ``wake_up``          in the main process: receives a wake-up, and notices a lost child
 ``lost_claims``      ends the claims of a child or thread that was stopped

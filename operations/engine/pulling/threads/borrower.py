@@ -21,8 +21,9 @@ from django.db.transaction import TransactionManagementError
 from django.db.utils import load_backend
 
 from locks.transactions import close_at_once
-from operations.celery.pulling.threads.connection_pool import Checkout, Pool, Use
-from operations.running.attempts import session, session_changes, soft_time_limit, tenants
+from operations.engine.attempts import session, soft_time_limit, tenants
+from operations.engine.pulling.threads.connection_pool import Checkout, Pool, Use
+from operations.running.attempts import session_changes
 from operations.store.database.dedicated import persistent_settings
 
 #: Matches ``lastval()`` and ``currval()``. On a connection that was just borrowed, they would

@@ -23,10 +23,10 @@ from operations.celery import celery_hooks
 from operations.celery.calls import addresses
 from operations.celery.main import writes
 from operations.celery.main.tickets import snapshot
-from operations.celery.pulling import log_listeners, own_application
-from operations.celery.pulling.wake_up import WakeUp
-from operations.engine.broker import selection
+from operations.engine.broker import own_application, selection
 from operations.engine.broker.messages import queue_name
+from operations.engine.pulling import log_listeners
+from operations.engine.pulling.wake_up import WakeUp
 from operations.models import Node
 from operations.observability import traces
 from operations.observability.logs import TextFormatter

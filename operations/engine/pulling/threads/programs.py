@@ -18,7 +18,7 @@ from typing import Any
 
 import psutil
 
-from operations.celery.pulling import processes
+from operations.engine.pulling import processes
 
 #: Helper processes that belong to no attempt. The first attempt that needs one starts it for the
 #: whole worker process.

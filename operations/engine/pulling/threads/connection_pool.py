@@ -30,8 +30,8 @@ from django.db import OperationalError
 from psycopg.pq import TransactionStatus
 
 from locks.leases.side_thread import has_event_loop
+from operations.engine.attempts import session, soft_time_limit
 from operations.observability import logs
-from operations.running.attempts import session, soft_time_limit
 from operations.store.database import forks, is_alive
 from operations.store.database.swapping import as_default
 

@@ -45,7 +45,7 @@ def _rabbitmq(conf: Conf) -> dict[str, Any]:
         "server_hostname": None,
     }
     # Not ``broker_transport``, which kombu drops when it switches to another node.
-    TRANSPORT_ALIASES["amqps"] = "operations.celery.pulling.rabbitmq_tls:SSLTransport"
+    TRANSPORT_ALIASES["amqps"] = "operations.engine.broker.rabbitmq_tls:SSLTransport"
     return {
         "broker_url": conf.BROKER_URL,
         "broker_use_ssl": conf.BROKER_URL.startswith("amqps") and tls,
