@@ -10,7 +10,7 @@ import pytest
 from deploy.local import TREE
 from tests.host.installation import HostProject
 from tests.lab.waiting import wait_until
-from tests.operations.calling.broker.conftest import rabbit_server
+from tests.operations.engine.broker.conftest import rabbit_server
 
 __all__ = ["rabbit_server"]
 

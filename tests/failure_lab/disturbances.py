@@ -26,7 +26,7 @@ from tests.lab.accepting import backlog, operator
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import ValkeyServer
-from tests.operations.calling.broker.bad_messages import KIND, QUEUE, Bad
+from tests.operations.engine.broker.bad_messages import KIND, QUEUE, Bad
 from tests.purchases.market import SKU
 from tests.sandbox.controls import SandboxControls
 

@@ -15,7 +15,7 @@ from tests.lab.accepting import accept, backlog, operator, owner
 from tests.lab.crash import POINTS, Crash
 from tests.lab.processes import Stack
 from tests.operations.api.client import new_client
-from tests.operations.calling.broker.bad_messages import KIND
+from tests.operations.engine.broker.bad_messages import KIND
 from tests.operations.operators.dead_letters.dead import die
 from tests.purchases.market import KIND as PURCHASE
 from tests.purchases.market import Market

@@ -4,7 +4,7 @@ import pytest
 from pytest_django import Settings
 
 from tests.lab.services import ValkeyServer
-from tests.operations.calling.broker.conftest import platform, rabbit_server  # noqa: F401
+from tests.operations.engine.broker.conftest import platform, rabbit_server  # noqa: F401
 from tests.sandbox.process import SandboxProcess
 
 

@@ -18,13 +18,13 @@ LONGEST = (
     "tests/host/test_host_project.py",
     "tests/docs/test_tutorial.py",
     "tests/own_worker/test_failures.py",
-    "tests/operations/celery/pulling/test_ordinary_code.py",
+    "tests/operations/engine/pulling/test_ordinary_code.py",
     "tests/differential/test_database.py",
     "tests/recipes/test_faults.py",
     "tests/upgrade/test_stored_data.py",
     "tests/deploy/test_prometheus.py",
-    "tests/operations/calling/broker/test_crash_points.py",
-    "tests/operations/calling/broker/test_load.py",
+    "tests/operations/engine/broker/test_crash_points.py",
+    "tests/operations/engine/broker/test_load.py",
     "tests/upgrade/test_celery_workers.py",
     # These are long only in the release suite.
     "tests/failure_lab/test_failure_lab.py",
@@ -35,8 +35,8 @@ LONGEST = (
     "tests/own_worker/test_kept_sessions.py",
     "tests/own_worker/test_pools.py",
     "tests/differential/test_set_ups.py",
-    "tests/operations/celery/pulling/test_sekali_worker.py",
-    "tests/operations/calling/broker/test_rolling_deploy.py",
+    "tests/operations/engine/pulling/test_sekali_worker.py",
+    "tests/operations/engine/broker/test_rolling_deploy.py",
 )
 #: Roughly the seconds that a test with such a fixture takes.
 _COSTS = {"stack": 3, "platform": 3, "site": 3, "new_shop": 5, "new_service": 5, "database": 0.15}

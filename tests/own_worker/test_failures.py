@@ -7,7 +7,7 @@ import pytest
 
 from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
-from tests.operations.calling.broker.conftest import rabbit_server
+from tests.operations.engine.broker.conftest import rabbit_server
 from tests.own_worker.drill import new_drill
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from operations.models import Operation
 from operations.operators.tasks import terminating
 from tests.lab.accepting import accept
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.celery.pulling.threaded.helpers import start
+from tests.operations.engine.pulling.threaded.helpers import start
 
 
 @pytest.mark.slow

@@ -15,8 +15,8 @@ from operations.operators.diagnostics.exporter import queue_metrics
 from operations.store.controls.backlog import Snapshot
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.waiting import PATIENCE
-from tests.operations.calling.broker.conftest import rabbit_server
 from tests.operations.celery.tasks.echo_app import app, echo
+from tests.operations.engine.broker.conftest import rabbit_server
 
 __all__ = ["app", "echo", "rabbit_server"]
 

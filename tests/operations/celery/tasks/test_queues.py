@@ -26,7 +26,6 @@ from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.nodes import add_node
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
-from tests.operations.calling.broker.conftest import rabbit_server
 from tests.operations.celery.tasks.conftest import closing
 from tests.operations.celery.tasks.echo_app import (
     app,
@@ -37,6 +36,7 @@ from tests.operations.celery.tasks.echo_app import (
     take,
     tasks_in,
 )
+from tests.operations.engine.broker.conftest import rabbit_server
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from operations.celery.dispatcher import dispatching, rerouting
 from operations.models import Operation
 from operations.store.waiting import delivery
 from tests.lab.nodes import add_node
-from tests.operations.calling.broker.conftest import rabbit_server
 from tests.operations.celery import tasks
 from tests.operations.celery.tasks.echo_app import app, echo, make_overdue, take, tasks_in
+from tests.operations.engine.broker.conftest import rabbit_server
 from tests.operations.operators.controls.pausing import kinds
 
 __all__ = ["app", "echo", "rabbit_server"]

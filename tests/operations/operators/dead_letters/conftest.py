@@ -5,7 +5,7 @@ from django.contrib.auth.models import Permission, User
 from django.test import Client
 
 from operations.operators.bulk_actions import progress
-from tests.operations.calling.broker.conftest import platform, rabbit_server
+from tests.operations.engine.broker.conftest import platform, rabbit_server
 from tests.operations.operators.dead_letters.pages import Login
 
 __all__ = ["platform", "rabbit_server"]

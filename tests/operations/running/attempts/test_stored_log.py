@@ -22,7 +22,7 @@ from operations.running.attempts import heartbeat, stored_log
 from operations.store.database.dedicated import new_connection
 from tests.lab.accepting import accept, owner
 from tests.lab.waiting import wait_until
-from tests.operations.celery.pulling.threaded.helpers import start
+from tests.operations.engine.pulling.threaded.helpers import start
 from tests.operations.running.attempts.running import (
     attempt,
     elsewhere,

@@ -14,7 +14,7 @@ from tests.lab.accepting import accept
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
-from tests.operations.calling.broker.bad_messages import KIND
+from tests.operations.engine.broker.bad_messages import KIND
 
 
 @pytest.mark.parametrize("tells", [True, False], ids=["with time", "without"])

@@ -1,4 +1,0 @@
-from tests.operations.celery.pulling.guest.settings import *
-from tests.operations.celery.pulling.guest.settings import INSTALLED_APPS
-
-INSTALLED_APPS = [*INSTALLED_APPS, __package__]

@@ -1,5 +1,0 @@
-from tests.operations.celery.pulling.guest.settings import *
-from tests.operations.celery.pulling.guest.settings import INSTALLED_APPS
-
-INSTALLED_APPS = [*INSTALLED_APPS, __package__]
-SEKALI_LOST_MESSAGE_AGE = SEKALI_LOST_MESSAGE_INTERVAL = 1

@@ -1,0 +1,3 @@
+from tests.operations.engine.batches.app import kinds
+
+kinds.declare()

@@ -1,3 +1,0 @@
-from tests.operations.running.batches.app import kinds
-
-kinds.declare()

@@ -1,8 +1,0 @@
-import os
-
-from tests.operations.celery.pulling.guest.settings import *
-from tests.operations.celery.pulling.guest.settings import INSTALLED_APPS
-
-INSTALLED_APPS = [*INSTALLED_APPS, __package__]
-SEKALI_MAX_LOSSES, SEKALI_PARK_DELAY = 2, 0.2
-SEKALI_DATABASE_POOLED = "POOLED" in os.environ
