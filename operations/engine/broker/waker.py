@@ -18,13 +18,12 @@ from typing import TYPE_CHECKING
 from operations.calling.broker import lost_messages
 from operations.definitions import Kind, registry
 from operations.engine.broker import wake_ups
-from operations.engine.store import batches
 from operations.engine.store.first_due import Due, Fronts, last_starts
 from operations.observability.crashpoints import crash_point
 from operations.running.dispatch import helper_threads
 from operations.running.dispatch.dependency_pacing import DependencyPacing
 from operations.running.dispatch.helper_threads import OWN_BROKER, with_progress
-from operations.store.claiming import next_up, rate_turns, rates
+from operations.store.claiming import batches, next_up, rate_turns, rates
 from operations.store.claiming.rates import SHORTEST_PAUSE
 from operations.store.controls import kind_controls
 from operations.store.database import Row

@@ -1,6 +1,5 @@
 """The SQL with which workers choose the next calls of operations.
 
 - ``candidates`` claims a worker's next calls, and ``batch_candidates`` its next batches.
-- ``batches`` claims the items of a batch together.
 - ``first_due`` finds the operations that have due calls.
 """

@@ -8,6 +8,7 @@
 - ``value_trials`` releases the trial calls of those breakers.
 - ``map_calls`` applies a task's controls to its ``map()`` and ``chunks()``.
 - ``claims`` claims a call, and checks that the claim still holds.
+- ``batches`` claims the items of a batch together.
 - ``claim_parts`` has the parts of the statement that claims.
 - ``claimed_row`` is what a claim returns.
 """

@@ -4,7 +4,6 @@
 - ``dependency_names`` says which texts may be stored as the name of a dependency.
 - ``settlement`` stores the outcome, or schedules a retry.
 - ``deferral`` lets a call wait without counting an attempt.
-- ``splitting`` halves a batch that has failed.
 - ``stored_wait`` records what a deferred call waits for.
 - ``wait_reasons`` is the table of all reasons why a call waits.
 - ``rescue`` takes a call back from a worker that is gone.

@@ -10,12 +10,12 @@ from operations import Claim, Refused, operation, testing
 from operations.calling.broker import waking
 from operations.definitions import registry
 from operations.engine.broker import get_broker, introductions
-from operations.engine.store import batches
 from operations.engine.store.batch_candidates import BatchCandidates
 from operations.engine.store.candidates import Candidates
 from operations.models import Node, Operation
 from operations.running.dispatch.presence import Presence
 from operations.store.accepting import deployments
+from operations.store.claiming import batches
 from operations.store.claiming.claims import ClaimRequest
 from operations.store.controls import workers
 from operations.store.waiting import outbox
