@@ -9,9 +9,11 @@ from django.core.management import call_command
 from django.db import OperationalError
 
 from operations import operation
+from operations.celery.main import writes
 from operations.models import Node, Operation
 from operations.observability import claim_failures
 from operations.running.dispatch.presence import Offer, Presence
+from operations.store.database import DatabaseUnavailable
 from tests.lab.nodes import add_node
 from tests.lab.services import ROLE
 from tests.lab.waiting import wait_until
@@ -42,6 +44,19 @@ def test_only_lasting_and_recent_failures_are_reported(clock):
     assert [clock(401, fails=True), clock(421, fails=True)] == ["", REFUSED]
     claim_failures.forget()
     assert [clock(421), clock(422, fails=True)] == ["", ""]
+
+
+@pytest.mark.usefixtures("database")
+def test_failures_last_while_the_main_process_holds_back_claims(clock, monkeypatch):
+    monkeypatch.setattr(writes, "persistently", lambda store: store())
+    store = mock.Mock(side_effect=[DatabaseUnavailable(REFUSED), None])
+    writes.later("shop.mail", store, mock.Mock())
+    clock(0, fails=True), clock(20)
+    with pytest.raises(DatabaseUnavailable):
+        writes.catch_up()
+    assert REFUSED in clock(20)
+    writes.catch_up()  # an open connection works, which says nothing about the pool's
+    assert REFUSED in clock(20)
 
 
 @pytest.mark.usefixtures("locks", "cache_server")
