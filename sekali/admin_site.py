@@ -6,6 +6,7 @@ from contextlib import contextmanager
 from django.apps import apps
 from django.contrib import admin
 
+from sekali import lazy
 from sekali.database import is_postgres
 from sekali.routing import home_of
 
@@ -20,6 +21,7 @@ def registering(app_label: str) -> Iterator[None]:
     """
     _unregister(app_label)
     yield
+    lazy.resolve(f"{app_label}.admin")
     if not is_postgres(home_of(app_label)):
         _unregister(app_label)
 

@@ -4,9 +4,8 @@ Without the flag, this module imports nothing more and changes nothing. It must 
 and pluggy 1.0.
 """
 
+from pkgutil import resolve_name
 from typing import Any
-
-from sekali import lazy
 
 
 def pytest_addoption(parser: Any, pluginmanager: Any) -> None:
@@ -27,4 +26,4 @@ def pytest_addoption(parser: Any, pluginmanager: Any) -> None:
 
 def pytest_configure(config: Any) -> None:
     if config.getoption("sekali_faults"):
-        lazy.function("operations.testing.faults.plugin:register")(config)
+        resolve_name("operations.testing.faults.plugin:register")(config)

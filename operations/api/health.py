@@ -7,7 +7,6 @@ from django.contrib.auth.decorators import login_not_required
 from django.db import connection, transaction
 from django.db.migrations.loader import MigrationLoader
 from django.http import HttpRequest, HttpResponse, JsonResponse
-from django.utils.module_loading import import_string
 from django.views.decorators.csrf import csrf_exempt
 
 from operations.engine.broker import get_broker
@@ -15,6 +14,7 @@ from operations.http import problem
 from operations.observability import logs
 from operations.operators.controls.needed_servers import needs_own_broker
 from sekali.database import fetch_tuples
+lazy from operations.celery.calls.connections import ping_all
 
 log = logs.get_logger(__name__)
 
@@ -45,8 +45,8 @@ def _migrations() -> str:
 def _broker() -> str:
     if needs_own_broker():
         get_broker().ping()
-    else:  # imported by name, so that a project without tasks does not load Celery
-        import_string("operations.celery.calls.connections.ping_all")()
+    else:
+        ping_all()
     return "ok"
 
 
