@@ -14,12 +14,19 @@ from django.apps import apps
 from django.db import IntegrityError, transaction
 from django.db.models import Q
 from django.utils import timezone
-from uuid_utils import uuid7
+lazy from uuid_utils import uuid7
 
-from locks.cache import running_calls
-from operations.calling.handles import Handle, Handles
-from operations.calling.schedules import stored
-from operations.calling.submission import (
+from operations.definitions import Kind
+from operations.definitions.cron import ambiguity
+from operations.definitions.option_checks import is_duration
+from operations.definitions.timetable import Timetable
+from operations.errors import OperationNotFound
+from operations.store.database import forks, persistently
+from sekali import tenants
+lazy from locks.cache import running_calls
+lazy from operations.calling.handles import Handle, Handles
+lazy from operations.calling.schedules import stored
+lazy from operations.calling.submission import (
     Submission,
     check_key,
     check_scope,
@@ -27,15 +34,9 @@ from operations.calling.submission import (
     owner_id,
     warn_if_unsuccessful,
 )
-from operations.definitions import Kind, payload
-from operations.definitions.cron import ambiguity
-from operations.definitions.option_checks import is_duration
-from operations.definitions.timetable import Timetable
-from operations.errors import OperationNotFound
-from operations.store.accepting import acceptance
-from operations.store.controls import quotas
-from operations.store.database import forks, persistently
-from sekali import tenants
+lazy from operations.definitions import payload
+lazy from operations.store.accepting import acceptance
+lazy from operations.store.controls import quotas
 
 #: How many items ``insert_many()`` reads into memory and inserts at once.
 BATCH = 1000

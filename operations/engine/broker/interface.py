@@ -5,17 +5,18 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
-from locks.cache.breaker import Breaker, breaker_for
 from operations.calling.broker.errors import BrokerUnavailable
 from operations.definitions import registry
 from operations.engine.broker.messages import Outgoing
-from operations.engine.broker.wake_ups import WakeUps
-from operations.observability import logs, process_counts
-from operations.observability.metrics import PUBLISHED
+from operations.observability import logs
 from operations.store.accepting import deployments
 from operations.store.waiting.messages import Envelope
 from sekali.conf import conf
+lazy from locks.cache.breaker import Breaker, breaker_for
+lazy from operations.engine.broker.wake_ups import WakeUps
 lazy from operations.engine.broker.waker import Waker
+lazy from operations.observability import process_counts
+lazy from operations.observability.metrics import PUBLISHED
 
 log = logs.get_logger(__name__)
 

@@ -10,11 +10,12 @@ from functools import partial
 from typing import Any
 
 from operations.calling.broker.errors import BrokerUnavailable
-from operations.celery.calls import addresses, connections, publishing
-from operations.engine.broker import celery_settings, own_application
+from operations.celery.calls import addresses
 from operations.engine.broker.interface import Broker
 from operations.engine.broker.messages import BODY, Outgoing, queue_name
 from sekali.conf import conf
+lazy from operations.celery.calls import connections, publishing
+lazy from operations.engine.broker import celery_settings, own_application
 
 #: The brokers on which a new queue costs nothing, and needs no entry in the project's settings.
 _SCHEMES = ("redis", "sentinel", "amqp")
