@@ -2,18 +2,26 @@
 
 import pytest
 
-pytestmark = [pytest.mark.release, pytest.mark.usefixtures("cold_starts")]
+pytestmark = pytest.mark.usefixtures("cold_starts")
 
 TASK = """
 import gc, os, sys
+from locks import Lease
+from locks.cache import cached
 from mysite.celery import app
 
 freezes, inherited, real_freeze = [], set(), gc.freeze
 gc.freeze = lambda: (freezes.append(1), real_freeze())
 os.register_at_fork(before=lambda: inherited.update(list(sys.modules)))
 
+@cached(ttl=60)
+def price(sku):
+    return 5
+
 @app.task
 def memory():
+    with Lease("memory", ttl=30):
+        price("pen")
     return {
         "pid": os.getpid(),
         "freezes": len(freezes),
@@ -29,6 +37,7 @@ def reports(shop, options, count):
     return shop.evaluate("shop.tasks", f"[memory.delay().get(120) for _ in range({count})]")
 
 
+@pytest.mark.slow
 def test_each_child_inherits_sekali_frozen_from_one_freeze(new_shop):
     found = reports(new_shop("durable"), "-c 1 --max-tasks-per-child 2", 4)
     assert len({each["pid"] for each in found}) == 2
@@ -40,6 +49,7 @@ def test_each_child_inherits_sekali_frozen_from_one_freeze(new_shop):
         assert imported <= {"operations.observability.open_telemetry"}
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("stage", "pool"), [("installed", "prefork"), ("durable", "threads")])
 def test_no_other_worker_freezes(new_shop, stage, pool):
     (found,) = reports(new_shop(stage), f"-c 1 -P {pool}", 1)

@@ -111,7 +111,7 @@ def test_all_reports_name_the_missing_import(project):
     assert code == "E063"
     assert "shop.tasks.credit (shop/tasks.py:4)" in text
     cause, hint = text.split("\n\tHINT: ")
-    assert hint == f"Add '{IMPORT}' to mysite/__init__.py."
+    assert hint == f"Add '{IMPORT}' and 'app.set_default()' to mysite/__init__.py."
 
     described, doctor = project.manage("sekali", "tasks", "describe"), project.manage("doctor")
     assert project.status == 1
