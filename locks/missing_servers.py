@@ -7,10 +7,11 @@ from django.core import checks
 
 from locks.cache.definition import definitions
 from locks.leases import marks
-from sekali import redis_use
+from sekali import lazy, redis_use
 from sekali.conf import conf
 from sekali.redis_urls import LEASES_WITHOUT_REDIS
 from sekali.task_options import tasks_to_check
+lazy from sekali.celery_tasks import of_project
 
 _NAME_REDIS = "Set SEKALI_REDIS_URL to a server that all of your hosts share."
 
@@ -20,7 +21,7 @@ def check(**_: Any) -> list[checks.CheckMessage]:
     has_cache = conf.CACHE_URL or conf.CACHE_ALIAS
     if conf.LOCKS_URL and has_cache:
         return []
-    tasks_to_check("sekali.celery_tasks:of_project")  # imports the views and the tasks
+    tasks_to_check(lazy.function(lambda: of_project))  # imports the views and the tasks
     found: list[checks.CheckMessage] = []
     if not conf.LOCKS_URL and (names := set(_leases_in_redis())):
         message = f"Sekali has no Redis for these leases and resources: {_listed(names)}."

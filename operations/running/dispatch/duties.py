@@ -13,7 +13,7 @@ _intervals: dict[str, float] = {}
 #: has room. Between its rounds, the dispatcher removes and calls them when any rate has room.
 on_room: dict[Callable[[], object], float] = {}
 #: Advances the bulk actions, and returns the seconds until one needs another step. Unlike a duty,
-#: this and the next function also run when the round fails. ``operations/apps.py`` sets both.
+#: this and the next function also run when the round fails. ``operations.wiring`` sets both.
 before_round: Callable[[], float] = lambda: math.inf  # noqa: E731
 #: Brings the counts of the dead letters' groups up to date.
 after_round: Callable[[], object] = lambda: None  # noqa: E731
