@@ -9,7 +9,7 @@ from locks.cache.definition import definitions
 from locks.leases import marks
 from sekali import lazy, redis_use
 from sekali.conf import conf
-from sekali.redis_urls import LEASES_WITHOUT_REDIS
+from sekali.redis_urls import CACHE_WITHOUT_REDIS, LEASES_WITHOUT_REDIS
 from sekali.task_options import tasks_to_check
 lazy from sekali.celery_tasks import of_project
 
@@ -29,7 +29,7 @@ def check(**_: Any) -> list[checks.CheckMessage]:
         found.append(checks.Warning(message, hint=hint, id="locks.W004"))
     if not has_cache and definitions:
         message = f"Sekali has no Redis for these cached values: {_listed(definitions)}."
-        hint = f'{_NAME_REDIS} To cache nothing, set SEKALI_CACHE_URL = "memory://".'
+        hint = f"{_NAME_REDIS} {CACHE_WITHOUT_REDIS}"
         found.append(checks.Warning(message, hint=hint, id="locks.W012"))
     return found
 

@@ -28,5 +28,5 @@ def check_servers(**_: Any) -> list[checks.CheckMessage]:
     if not effects:
         return []
     message = " ".join(["Sekali uses memory:// in place of Redis.", *effects])
-    hint = "Use memory:// only in tests. Elsewhere, point SEKALI_REDIS_URL at a Redis server."
+    hint = "Point SEKALI_REDIS_URL at a Redis server, or silence this check to accept the above."
     return [checks.Warning(message, hint=hint, id="locks.W003")]
