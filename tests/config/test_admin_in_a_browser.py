@@ -7,6 +7,8 @@ from django.contrib.auth.models import User
 from playwright.sync_api import expect
 
 from inventory.models import Product
+from purchases import states
+from tests.lab.accepting import accept, owner
 from tests.lab.admin_in_browser import send_password
 from tests.lab.chromium import browser, new_context, picture
 
@@ -52,6 +54,22 @@ def test_a_restock_in_an_earlier_tab_keeps_a_new_price(visit):
 
     product.refresh_from_db()
     assert (product.price_minor, product.available) == (2000, 5)
+
+
+def test_deleting_a_user_names_calls_and_purchases(visit):
+    Product.objects.create(sku="pen", name="Pen", price_minor=1250, currency="eur", available=1)
+    ann = owner("ann")
+    call = accept("purchases.purchase", publish=False, user=ann, sku="pen")
+    page = visit(f"auth/user/{ann}/delete/")
+    picture(page, "delete-with-calls")
+    page.get_by_role("link", name="purchases.purchase", exact=True).click()
+    expect(page).to_have_url(re.compile(str(call)))
+
+    states.reserve(call, ann, "pen", 1, "pm_card_visa", epoch=1)
+    page = visit(f"auth/user/{ann}/delete/")
+    expect(page.locator("#content")).to_contain_text("manage.py erase_user")
+    picture(page, "delete-a-buyer")
+    page = visit("operations/storedschedule/add/")
 
 
 def luminance(element, name):

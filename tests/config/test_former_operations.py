@@ -84,6 +84,8 @@ def test_stored_calls_open_and_are_not_taken_for_the_task(chief):
     for path in ("operation/", f"operation/{done}/change/", f"deadletter/{letter.pk}/change/"):
         assert "inventory.sync" in chief.get(f"/admin/operations/{path}").text
 
+    with pytest.raises(CommandError):
+        call_command("sekali", "tasks", "pause", "inventory.sync", "--reason=r")
     call_command("sekali", "tasks", "pause", "sync_inventory", "--reason=r")
     assert KindControl.objects.get().kind == SYNC
 

@@ -19,7 +19,7 @@ from operations import UnusableAnswer, testing
 from operations.models import DeadLetter, Operation
 from sekali.conf import conf
 from tests.inventory.syncing import USER, request, sync, tell
-from tests.lab.accepting import accept, owner
+from tests.lab.accepting import owner
 from tests.lab.crash import Crash
 from tests.lab.processes import Stack
 from tests.lab.waiting import wait_until
@@ -170,14 +170,14 @@ def test_a_worker_dies_during_a_sync(stack: Stack) -> None:
     """Its child or all of it; the snapshot is applied once."""
     crash = Crash(stack)
     stack.start(apis=0, workers=0)
-    worker = stack.add_worker(concurrency=3)
-    for number, what in enumerate(("kill", "kill-parent"), start=1):
+    worker = stack.add_celery_worker("--concurrency=3")
+    for what in ("kill", "kill-parent"):
         crash.arm("sync.fetched", what)
-        id = accept("scripted.sync", user=owner(USER), key=f"k{number}")
+        id = request().pk
         crash.wait("sync.fetched")
         if what == "kill-parent":
             wait_until(lambda: not worker.is_running, message="the worker was to die")
             worker.discard()
             worker.start()
-        wait_until(Operation.objects.filter(pk=id, state="done").exists, timeout=40)
+        wait_until(Operation.objects.filter(pk=id, state="done").exists)
     assert read_inventory(owner(USER)) == UserInventory(1, 1, {"sku-1": 1, "sku-scarce": 1})
