@@ -77,8 +77,8 @@ def test_a_worker_that_cannot_claim_reads_no_queue(mail_task, clock):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("is_task", [True, False])
-def test_a_real_worker_reports_the_error_until_it_claims_again(site, postgres, is_task, own_kinds):
+@pytest.mark.parametrize("call", ["task", "atomic task", "operation"])
+def test_a_real_worker_reports_the_error_until_it_claims_again(site, postgres, call, own_kinds):
     def as_superuser(statement):
         with postgres.connect() as session:
             session.execute(statement)
@@ -93,13 +93,22 @@ def test_a_real_worker_reports_the_error_until_it_claims_again(site, postgres, i
     as_superuser("DROP ROLE IF EXISTS rotated")
     as_superuser(f"CREATE ROLE rotated LOGIN PASSWORD 'old' IN ROLE {ROLE}")
     site.env |= {"PGUSER": "rotated", "PGPASSWORD": "old", "SEKALI_CLAIM_TTL": "5"}
-    site.worker(f"-c 1 --max-tasks-per-child 1 --include {__package__}.impatient")
+    # A child that stays can claim on its open connection, but an atomic task needs a new one.
+    renewal = "" if call == "atomic task" else "--max-tasks-per-child 1"
+    site.worker(f"-c 1 {renewal} --include {__package__}.impatient")
     wait_until(Node.objects.exclude(queues=[]).exists)
+    if call == "atomic task":
+        with site.app() as app:
+            app.tasks["echo"].delay(1)
+        wait_until(Operation.objects.filter(state="done").exists)
+    earlier = [*Operation.objects.values_list("pk", flat=True)]
     as_superuser("ALTER ROLE rotated PASSWORD 'new'")
     with site.app() as app:
+        task = app.tasks["create_then_fail" if call == "atomic task" else "echo"]
         for _ in range(3):
-            app.tasks["echo"].delay(1) if is_task else ping.enqueue()
+            ping.enqueue() if call == "operation" else task.delay("name")
     wait_until(is_reported)
     as_superuser("ALTER ROLE rotated PASSWORD 'old'")
-    wait_until(lambda: Operation.objects.filter(state="done").exists())
+    ended = Operation.objects.filter(state="dead" if call == "atomic task" else "done")
+    wait_until(ended.exclude(pk__in=earlier).exists)
     wait_until(lambda: not is_reported())
