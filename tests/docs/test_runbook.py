@@ -60,7 +60,6 @@ def test_every_command_works(stack: Stack) -> None:
         "CALL": str(letter.operation_id),
         "KEY": "forgotten",
         "ENTRY": "product",
-        "LETTER": str(letter.pk),
         "RUN": str(run.pk),
         "NAME": "number",
         "NAME=VALUE": "number=7",
@@ -68,6 +67,8 @@ def test_every_command_works(stack: Stack) -> None:
     commands = lines("sh")
     assert len(commands) > 15
     for command in commands:
+        if "LETTER" in command:  # one for which no decision is waiting
+            given["LETTER"] = str(dead_letter().pk)
         program, *arguments = [given.get(word, word) for word in shlex.split(command)]
         assert program == "manage.py"
         if "bulk-cancel" in arguments:  # as the page says for an operation
