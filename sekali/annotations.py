@@ -8,14 +8,27 @@ import sys
 import typing
 from annotationlib import Format, get_annotations
 from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
-    return inspect.signature(  # noqa: TID251
+    signature = inspect.signature(  # noqa: TID251
         function, follow_wrapped=follow_wrapped, annotation_format=Format.FORWARDREF
     )
+    # ``method_decorator`` passes a bound method that has the signature of the unbound one.
+    if next(iter(signature.parameters), "") == "self" and instance_of(function) is not None:
+        return signature.replace(parameters=list(signature.parameters.values())[1:])
+    return signature
+
+
+def instance_of(function: Callable[..., Any]) -> object:
+    """Return the object of a bound method, also in the form that ``method_decorator`` passes."""
+    inner = inspect.unwrap(
+        function, stop=lambda each: inspect.ismethod(each) or type(each) is partial
+    )
+    return getattr(inner.func if type(inner) is partial else inner, "__self__", None)
 
 
 def resolve(written: Any, namespace: dict[str, Any], *, include_extras: bool = False) -> Any:

@@ -8,9 +8,10 @@ from weakref import WeakKeyDictionary
 from django.http import HttpRequest
 from rest_framework.views import APIView
 
-from operations.http.idempotency import misuse, responses
+from operations.http.idempotency import responses
 from operations.http.idempotency.senders import Sender, sender_of
 from operations.observability import logs
+from sekali.annotations import instance_of
 from sekali.database import is_postgres
 
 log = logs.get_logger(__name__)
@@ -112,8 +113,8 @@ def _owner_and_name(view: Any) -> tuple[Any, str]:
     A method is named after its object's class, since all admins inherit ``changeform_view``. Each
     action of a ``ViewSet`` counts as a view, because it needs a key of its own.
     """
-    if inspect.isfunction(view) and misuse.instance_of(view) is None:
+    if inspect.isfunction(view) and instance_of(view) is None:
         return view, f"{view.__module__}.{view.__qualname__}"
-    cls = type(misuse.instance_of(view) or view)
+    cls = type(instance_of(view) or view)
     method = getattr(view, "action" if isinstance(view, APIView) else "__name__", None) or ""
     return cls, f"{cls.__module__}.{cls.__qualname__}.{method}".removesuffix(".")

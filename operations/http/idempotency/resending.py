@@ -31,7 +31,6 @@ from operations.http.idempotency import (
     form_protection,
     form_session,
     form_tokens,
-    misuse,
     responses,
     sent_key,
 )
@@ -45,6 +44,7 @@ from operations.http.idempotency.senders import Sender, sender_of
 from operations.http.idempotency_key import HEADER
 from operations.http.problem import ApiProblem
 from operations.models import StoredResponse
+from sekali.annotations import instance_of
 
 _dispatch, _run = dispatching.dispatch, dispatching.run
 _take, _token_of, _secret_of = responses.take, form_identity.token_of, form_tokens.secret_of
@@ -136,7 +136,7 @@ def _run_twice(
 
     options = function.options_for(request.method.lower())
     twice = _View(options, False, function.api is None, send, send)
-    view, instance = function.view, misuse.instance_of(function.view)
+    view, instance = function.view, instance_of(function.view)
     with watching(view) if instance is None else watching(type(instance), view.__name__):
         return _send_twice(resent, twice, request)
 

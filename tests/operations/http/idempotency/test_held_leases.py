@@ -4,6 +4,8 @@ import pytest
 from django.contrib.auth.models import Group
 from django.db.models.signals import post_save
 from django.http import HttpResponse
+from django.utils.decorators import method_decorator
+from django.views import View
 from rest_framework.decorators import api_view, permission_classes
 from rest_framework.generics import CreateAPIView
 
@@ -37,6 +39,12 @@ class Generic(CreateAPIView):
     post = exclusive(CreateAPIView.post)
 
 
+class Page(View):
+    @method_decorator(exclusive)
+    def post(self, request):
+        return pay(request)
+
+
 @pytest.fixture(autouse=True)
 def _middleware(site, settings, locks):
     settings.MIDDLEWARE = ["operations.http.busy.BusyMiddleware"]
@@ -53,8 +61,9 @@ def send_while_held(site, name="wallet"):
         lambda: at_most_once(exclusive(pay)),
         lambda: at_most_once(in_drf(exclusive(pay))),
         lambda: at_most_once(type("Create", (Generic,), {})).as_view(),
+        lambda: at_most_once(type("Post", (Page,), {})).as_view(),
     ],
-    ids=["plain", "function in DRF", "generic view"],
+    ids=["plain", "function in DRF", "generic view", "method"],
 )
 def test_the_client_is_asked_to_resend_and_the_key_is_free(site, view):
     site.route(view())
