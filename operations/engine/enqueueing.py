@@ -11,7 +11,7 @@ from typing import Any, Literal, Self
 
 from asgiref.sync import sync_to_async
 from django.apps import apps
-from django.db import IntegrityError, transaction
+from django.db import transaction
 from django.db.models import Q
 from django.utils import timezone
 lazy from uuid_utils import uuid7
@@ -35,6 +35,7 @@ lazy from operations.calling.submission import (
     warn_if_unsuccessful,
 )
 lazy from operations.definitions import payload
+lazy from operations.models.user_field import user_checked
 lazy from operations.store.accepting import acceptance
 lazy from operations.store.controls import quotas
 
@@ -100,7 +101,7 @@ class Enqueuer[**P, R]:
         :raises KeyReused, NotAccepting, QuotaUsedUp, DatabaseUnavailable: see :func:`submit`
         """
         submission = Submission(self.kind, **self._options)
-        with _owner_checked():
+        with user_checked():
             accepted = submission.accept(lambda: submission.read_arguments(args, kwargs))
         warn_if_unsuccessful(accepted.operation)
         return Handle(accepted.operation["id"], accepted.operation)
@@ -138,7 +139,7 @@ class Enqueuer[**P, R]:
         # Store the calls sorted by their ``unique`` value. Two concurrent callers with the same
         # values in opposite orders would otherwise store some of them twice.
         ids = [b""] * len(keys)
-        with _owner_checked(), transaction.atomic():
+        with user_checked(), transaction.atomic():
             for index in sorted(range(len(keys)), key=keys.__getitem__):
                 ids[index] = submissions[index].accept(lambda: None).operation["id"].bytes
         return Handles(b"".join(ids))
@@ -181,7 +182,7 @@ class Enqueuer[**P, R]:
         tenant = tenants.inside() or tenants.of_scope(self._options.get("scope", ""))
         submission.scope = submission.scope or tenant
         timetable = Timetable.of(every, cron, timezone)
-        with _owner_checked():
+        with user_checked():
             stored.save(name, timetable, overlap or "", submission, tenant)
 
     def get(self, id: uuid.UUID | str) -> Handle[R]:
@@ -227,20 +228,6 @@ class Enqueuer[**P, R]:
 
 
 @contextmanager
-def _owner_checked() -> Iterator[None]:
-    """Turn a foreign key error for ``owner`` into a ``ValueError``.
-
-    This can't work inside the caller's transaction, where the key is checked only at the commit.
-    """
-    try:
-        yield
-    except IntegrityError as error:
-        if '"operations_' in str(error) and "(owner_id)=" in str(error):
-            raise ValueError("owner is not an existing user.") from error
-        raise
-
-
-@contextmanager
 def _item_named(index: Callable[[], int]) -> Iterator[None]:
     """Add the current item's index to a ``TypeError`` or ``ValueError`` from the block."""
     try:
@@ -283,7 +270,7 @@ def insert_many(
             yield str(id), input.payload, input.validated, resource, rate_key
 
     remaining = iter(items)
-    with _owner_checked(), transaction.atomic():
+    with user_checked(), transaction.atomic():
         running_calls.before_call()
         while batch := list(islice(remaining, BATCH)):
             with _item_named(lambda: len(Handles(bytes(ids)))):

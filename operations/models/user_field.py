@@ -1,8 +1,11 @@
 """The foreign key with which Sekali's rows refer to a user."""
 
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
-from django.db import models
+from django.db import IntegrityError, models
 
 from sekali import tenants
 
@@ -30,6 +33,25 @@ class UserField(models.ForeignKey):
     def deconstruct(self) -> Any:
         name, _, args, options = super().deconstruct()
         return name, "django.db.models.ForeignKey", args, options | {"on_delete": self._on_delete}
+
+
+class MissingUser(ValueError):
+    """A row names a user who isn't in the table to which its foreign key refers."""
+
+
+@contextmanager
+def user_checked() -> Iterator[None]:
+    """Turn the error of such a foreign key into :class:`MissingUser`.
+
+    This can't work inside the caller's transaction, where the key is checked only at the commit.
+    """
+    try:
+        yield
+    except IntegrityError as error:
+        if not (found := re.search(r'"operations_.*\((owner|user)_id\)=', str(error), re.DOTALL)):
+            raise
+        table = " in the public table of users" if tenants.schema() else ""
+        raise MissingUser(f"{found[1]} is not an existing user{table}.") from error
 
 
 def of_users_here(model: type[models.Model]) -> models.Q:

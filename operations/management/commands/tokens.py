@@ -13,7 +13,7 @@ from operations.http import tokens
 from operations.management.author import author_of, user_named
 from operations.models import ApiToken
 from operations.models.api_token import digest
-from operations.models.user_field import of_users_here
+from operations.models.user_field import of_users_here, user_checked
 from operations.store.controls import audit
 from sekali.one_line import one_line
 
@@ -47,7 +47,7 @@ class Command(ReportCommand):
 
     def _issue(self, username: str, name: str, days: float) -> None:
         try:
-            with transaction.atomic():
+            with user_checked(), transaction.atomic():
                 token = tokens.issue(user_named(username), name, timedelta(days=days))
                 _record("token.issue", ApiToken.objects.get(digest=digest(token)).pk)
         except (ValueError, OverflowError) as error:
