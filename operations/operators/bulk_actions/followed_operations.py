@@ -19,7 +19,7 @@ from operations.store.ending.wait_reasons import (
     RATE_IS_USED_UP,
     condition,
 )
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 
 
 @dataclass(frozen=True)
@@ -97,9 +97,7 @@ def follow(run: ReplayRun) -> Progress:
         "undoes_cancel": undoes_cancel(run),
         "held_by_rate": [kind for kind, seconds in held.items() if math.isfinite(seconds)],
     }
-    with sql_cursor() as cursor:
-        cursor.execute(_FOLLOW, parameters)
-        rows = {state: counts for state, *counts in cursor.fetchall()}
+    rows = {state: counts for state, *counts in fetch_tuples(_FOLLOW, parameters)}
     still_open, queued, _ = rows.get("", (0, 0, 0))
     return Progress(
         ended=Counter({state: count for state, (count, *_) in rows.items() if state}),

@@ -7,7 +7,7 @@ from operations.operators.bulk_actions.actions import ACTIONS
 from operations.operators.bulk_actions.shown import shown_note
 from operations.operators.bulk_actions.stored import IS_LATER_LETTER
 from sekali import hidden_text
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 
 #: How many of the most frequent causes are reported.
 SHOWN = 10
@@ -57,12 +57,11 @@ def not_succeeded(run: ReplayRun) -> list[Result]:
         return []
     of_calls = ACTIONS[run.action].unit == "call"
     default = "It was refused." if of_calls else ""
-    with sql_cursor() as cursor:
-        cursor.execute(_RESULTS, {"run": run.pk, "shown": SHOWN})
-        return [
-            Result(state, _why(*why) or default, number, operation if of_calls else letter, group)
-            for state, *why, number, letter, group, operation in cursor.fetchall()
-        ]
+    rows = fetch_tuples(_RESULTS, {"run": run.pk, "shown": SHOWN})
+    return [
+        Result(state, _why(*why) or default, number, operation if of_calls else letter, group)
+        for state, *why, number, letter, group, operation in rows
+    ]
 
 
 def _why(note: str, error_type: str | None, message: str | None) -> str:

@@ -22,6 +22,9 @@ from operations.testing.faults.hooks import replaced
 from operations.testing.faults.network import Guard
 from operations.testing.faults.report import Tally
 from operations.testing.faults.stand_ins import StandIns
+lazy from operations.testing.faults.reruns import Reruns
+lazy from operations.testing.faults.run import Run
+lazy from operations.testing.faults.search import Search
 
 _Wrapper = Generator[None, Any]
 
@@ -53,8 +56,6 @@ class _Plugin:
     def _load(self) -> bool:
         """Import the modules that need Django's apps. Return False if Sekali's isn't among them."""
         if self._reruns is None and apps.ready and apps.is_installed("operations"):
-            from operations.testing.faults.reruns import Reruns  # noqa: PLC0415
-
             self._reruns = Reruns(self._guard, self._stand_ins)
             self._at_end.enter_context(self._stand_ins.marking())
         return self._reruns is not None
@@ -115,8 +116,6 @@ class _Plugin:
             self._reruns.seed(self._audited.nodeid)
 
     def _audit(self, session: Any) -> None:
-        from operations.testing.faults.search import Search  # noqa: PLC0415
-
         queue, self._queue, chance = self._queue, [], random.getstate()
         for number, (item, seconds) in enumerate(queue, start=1):
             self._show_progress(number, len(queue))
@@ -133,8 +132,6 @@ class _Plugin:
         random.setstate(chance)
 
     def _run(self, item: Any, seconds: float, fault: Any, *, moves_clock: bool = False) -> Any:
-        from operations.testing.faults.run import Run  # noqa: PLC0415
-
         self._tally.counts["runs"] += 1
         run = Run(fault, self._declared, self._tally, moves_clock=moves_clock)
         self._reruns.run(item, run, seconds)

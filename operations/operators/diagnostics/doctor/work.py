@@ -32,7 +32,7 @@ from operations.store.housekeeping import prune
 from operations.store.shared_sql import CLAIM_IS_ALIVE, RUNNING
 from sekali import hidden_text
 from sekali.conf import conf
-from sekali.database import sql_cursor
+from sekali.database import fetch_tuples
 from sekali.in_memory import is_in_memory
 
 #: How many seconds routine work, such as a dispatcher's round or the rescue of a lost call, may be
@@ -356,21 +356,18 @@ def check_time_limits() -> Iterator[Finding]:
     limits = {kind.name: kind.time_limit for kind in registry.kinds()}
     if (shortest := min(limits.values(), default=conf.SEKALI_TIME_LIMIT)) == NO_LIMIT:
         return
-    with sql_cursor() as cursor:
-        cursor.execute(_RUNNING_LONG, [shortest])
-        for id, kind, seconds in cursor.fetchall():
-            if seconds > limits.get(kind, conf.SEKALI_TIME_LIMIT) + GRACE:
-                name = celery_kinds.task_name(kind)
-                yield Finding(
-                    f"An attempt of {name} has run for {duration(seconds)}, over its time limit.",
-                    f"Look at manage.py sekali calls show {id}, "
-                    "and restart the worker that holds it.",
-                    "backlog",
-                    action_on_page="Terminate it, or restart the worker that holds it.",
-                    tasks=(kind,),
-                    page=("operation", str(id)),
-                    facts=(f"slow {id}",),
-                )
+    for id, kind, seconds in fetch_tuples(_RUNNING_LONG, [shortest]):
+        if seconds > limits.get(kind, conf.SEKALI_TIME_LIMIT) + GRACE:
+            name = celery_kinds.task_name(kind)
+            yield Finding(
+                f"An attempt of {name} has run for {duration(seconds)}, over its time limit.",
+                f"Look at manage.py sekali calls show {id}, and restart the worker that holds it.",
+                "backlog",
+                action_on_page="Terminate it, or restart the worker that holds it.",
+                tasks=(kind,),
+                page=("operation", str(id)),
+                facts=(f"slow {id}",),
+            )
 
 
 _RUNNING_LONG = f"""
