@@ -6,7 +6,7 @@ from sekali.migration import PostgresMigration
 
 
 class Migration(PostgresMigration):
-    dependencies = [("operations", "0112_token_of_key")]
+    dependencies = [("operations", "0113_token_of_key")]
 
     operations = [
         migrations.AddField(

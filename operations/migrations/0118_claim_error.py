@@ -6,7 +6,7 @@ from sekali.migration import PostgresMigration
 
 
 class Migration(PostgresMigration):
-    dependencies = [("operations", "0113_beat_entry_tick")]
+    dependencies = [("operations", "0117_validate_item_states")]
 
     operations = [
         migrations.AddField(
