@@ -183,6 +183,23 @@ def test_a_helpers_lease_lasts_until_the_commit(durable_app, database, locks, is
     assert not is_held()
 
 
+@pytest.mark.parametrize("wait", [None, 10])
+@pytest.mark.parametrize("is_atomic", [True, False])
+def test_a_tasks_coroutines_take_turns_in_a_helper(durable_app, database, locks, is_atomic, wait):
+    @leased("stock", wait=wait)
+    async def count():
+        before = await Group.objects.filter(name__startswith="turn").acount()
+        await Group.objects.acreate(name=f"turn {before}")
+
+    async def restock():
+        await asyncio.gather(count(), count(), count())
+
+    outcome(declare(durable_app, restock, sekali={"atomic": is_atomic}).delay())
+    assert Operation.objects.get().state == "done"
+    assert {"turn 0", "turn 1", "turn 2"} <= set(groups())
+    assert not is_held()
+
+
 def test_a_time_limit_frees_the_tasks_lease(durable_app, database, locks):
     @leased("stock")
     async def restock(*, lease):
