@@ -2,12 +2,14 @@
 
 import asyncio
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
+from unittest.mock import MagicMock, Mock
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from celery import current_task, exceptions, group
 from celery.app.task import Context
+from celery.app.trace import build_tracer
 from celery.contrib.django.task import DjangoTask
 from celery.result import EagerResult
 from django.contrib.auth.models import Group
@@ -17,12 +19,18 @@ from django.utils import timezone, translation
 from locks import Lease, LeaseHeld, leased
 from operations import current_claim
 from operations.celery.caller import blocking
+from operations.celery.main.consuming import Claims
+from operations.celery.tasks import coroutines
 from operations.models import DeadLetter, Operation
 from operations.running.attempts import event_loop
+from operations.store.database import left_loop
 from operations.testing import drain
 from tests.lab.waiting import PATIENCE
 from tests.locks.leases.holding import elsewhere
 from tests.operations.celery.tasks import declare
+from tests.operations.celery.tasks.worker_child import child
+
+__all__ = ["child"]
 
 
 @pytest.fixture(params=["stored", "eager"])
@@ -72,7 +80,7 @@ def test_a_retry_repeats_no_step(app):
     async def order(self):
         await current_claim().astep("add", add)
         await current_claim().acall("pay", pay)
-        if not self.request.retries:
+        if self.request.retries < 2:  # the second retry reads the first one's call
             raise self.retry(countdown=0)
         return "ordered"
 
@@ -146,6 +154,55 @@ def test_a_direct_call_is_a_plain_coroutine_and_a_chain_is_awaited(app):
     assert outcome((task.s(1) | declare(app, outer).s()).delay()) == 6
     assert outcome(task.map([1, 2]).delay()) == [2, 4]
     assert asyncio.run(task(7)) == 14
+
+
+@pytest.mark.parametrize("is_map", [False, True])
+def test_a_task_is_awaited_beside_a_loop_that_another_has_left(child, is_map):
+    async def count(number):
+        return number + await Group.objects.filter(name="none").acount()
+
+    task, loop = declare(child.app, count), asyncio.new_event_loop()
+    coroutines.adopt(child.app)  # as a worker does at its start
+    result = (task.map([1]) if is_map else task.s(1)).delay()
+    with closing(loop), left_loop.hidden():
+        with left_loop.shown(None):
+            asyncio._set_running_loop(loop)
+        try:
+            child.work()
+        finally:
+            with left_loop.shown(None):
+                asyncio._set_running_loop(None)
+    assert result.result == ([1] if is_map else 1)
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_a_reloaded_worker_awaits_a_task_that_is_new(app_with_db, is_stored):
+    """A test declares its task after ``celery_worker`` has started, and calls ``reload()``."""
+    if not is_stored:
+        app_with_db.conf.broker_url = "memory://"
+    tracers = {}
+
+    def update_strategies():
+        tracers["double"] = build_tracer(task.name, task, eager=True, app=app_with_db)
+
+    consumer = Mock(app=app_with_db, strategies=MagicMock(), update_strategies=update_strategies)
+    Claims(consumer)
+    task = declare(app_with_db, double)
+    consumer.update_strategies()
+    assert tracers["double"]("id", [7], {}).retval == 14
+
+
+def test_update_state_works_with_a_backend_that_uses_the_orm(app, monkeypatch):
+    def store_result(_backend, _id, _meta, state, *_, **__):
+        Group.objects.get_or_create(name=state)
+
+    async def work(self):
+        self.update_state(state="PROGRESS")
+        return "worked"
+
+    monkeypatch.setattr(type(app.backend), "store_result", store_result)
+    assert outcome(declare(app, work, bind=True).delay()) == "worked"
+    assert "PROGRESS" in groups()
 
 
 def test_the_calls_of_an_atomic_task_roll_back_with_it(app_with_db):
@@ -248,6 +305,18 @@ def test_an_async_errback_is_a_stored_call(app_with_db, report, seen):
 def test_an_errback_that_is_not_durable_leaves_no_loop_behind(app_with_db, report, seen):
     fail(app_with_db, declare(app_with_db, report, sekali=False))
     assert seen == [("killed", "OSError('full')", False)]
+
+
+@pytest.mark.parametrize("options", [{}, {"sekali": False}])
+def test_an_immutable_errback_is_awaited(app, seen, options):
+    other = declare(app, double)
+
+    async def refund(order, reason):
+        seen.append((await other(order), reason))
+
+    errback = declare(app, refund, **options).si(7, "why")
+    outcome(other.apply_async([None], link_error=errback))
+    assert seen == [(14, "why")]
 
 
 @pytest.mark.parametrize(
