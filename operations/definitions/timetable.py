@@ -6,6 +6,7 @@ from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 from django.conf import settings
+lazy from cronsim import CronSim, CronSimError
 
 from operations.definitions.cron import standard
 
@@ -40,8 +41,6 @@ class Timetable:
         now = now.astimezone(UTC)
         if self.every:
             return now + self.every - (now - (previous or now)) % self.every
-        from cronsim import CronSim  # noqa: PLC0415  (many projects have no cron schedule)
-
         ticks = CronSim(self.cron, now.astimezone(ZoneInfo(self.timezone)))
         # Skip past ticks. In the hour that repeats when daylight saving time ends, cronsim yields
         # the fixed times of the first pass again.
@@ -63,8 +62,6 @@ def timetable_problems(every: object, cron: str, timezone: str) -> Iterator[tupl
     elif len(cron) > MAX_CRON_LENGTH:
         yield "cron", f"cron is longer than {MAX_CRON_LENGTH} characters."
     elif cron:
-        from cronsim import CronSim, CronSimError  # noqa: PLC0415
-
         try:
             now = datetime.now(ZoneInfo(timezone or "UTC"))
         except LookupError, ValueError, TypeError, OSError:

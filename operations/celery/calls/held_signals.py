@@ -11,6 +11,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+lazy from billiard.pool import TimeoutHandler
+
 _SIGNALS = signal.SIGTERM, signal.SIGINT, signal.SIGQUIT
 #: The main process of ``celery worker``. Other processes hold no signal.
 worker_pid: int | None = None
@@ -18,8 +20,6 @@ worker_pid: int | None = None
 
 def install() -> None:
     """Hold signals in this process. Call this before the pool is created."""
-    from billiard.pool import TimeoutHandler  # noqa: PLC0415  (web processes need not load it)
-
     global worker_pid  # noqa: PLW0603
     if worker_pid is None:
         # A task's outcome is stored between its hard time limit and the kill of its child. A cold

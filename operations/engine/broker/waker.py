@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING
 
 from operations.calling.broker import lost_messages
 from operations.definitions import Kind, registry
@@ -29,9 +28,7 @@ from operations.store.controls import kind_controls
 from operations.store.database import Row
 from operations.store.waiting import outbox
 from operations.store.waiting.messages import Envelope
-
-if TYPE_CHECKING:
-    from operations.engine.broker.interface import Broker
+lazy from operations.engine.broker.interface import Broker
 
 
 @dataclass

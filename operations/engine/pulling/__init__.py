@@ -18,3 +18,6 @@ operation's next calls from PostgreSQL for a short time, which is called its *tu
 ``log_listeners``    keeps the project's ``QueueListener`` running in that worker's children
 ===================  ==========================================================================
 """
+
+#: For how many seconds one message lets a process or thread go on claiming further calls.
+TURN = 0.25

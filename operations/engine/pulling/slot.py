@@ -24,9 +24,9 @@ from operations.celery.child.session import not_closing
 from operations.definitions import Kind
 from operations.engine.attempts import session, soft_time_limit
 from operations.engine.attempts.executor import Executor
-from operations.engine.pulling import processes
+from operations.engine.pulling import TURN, processes
 from operations.engine.pulling.threads.pool import Threads
-from operations.engine.pulling.turn import TURN, AnyExecutor
+from operations.engine.pulling.turn import AnyExecutor
 from operations.observability import traces
 from operations.running.attempts import stored_log
 from operations.store.database import forks, left_loop
@@ -61,11 +61,9 @@ def turn(
             traces.unrecorded(),
             left_loop.hidden(),
             not_closing(),
-            threads.turn(name) if threads else _turn_of_child(name, kind) as (
-                new_executor,
-                seconds,
-            ),
+            threads.turn(name) if threads else _turn_of_child(name, kind) as prepared,
         ):
+            new_executor, seconds = prepared
             yield new_executor, min(seconds, since_last) if tasks_wait else seconds
     finally:
         _turns.discard(name)

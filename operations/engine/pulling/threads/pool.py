@@ -14,14 +14,13 @@ from celery.result import allow_join_result
 from celery.worker import state
 
 from operations.celery.main.tickets import snapshot
-from operations.engine.pulling import processes
+from operations.engine.pulling import TURN, processes
 from operations.engine.pulling.lost_claims import Ending
 from operations.engine.pulling.threads import programs
 from operations.engine.pulling.threads.attempts import Gate, OnThread
 from operations.engine.pulling.threads.borrower import new_borrower
 from operations.engine.pulling.threads.connection_pool import Pool
 from operations.engine.pulling.threads.watchdog import Watchdog
-from operations.engine.pulling.turn import TURN
 from operations.observability import logs, process_counts, traces
 from operations.running.attempts import event_loop
 from operations.store.database.swapping import as_default
