@@ -156,6 +156,12 @@ def test_a_direct_call_is_a_plain_coroutine_and_a_chain_is_awaited(app):
     assert asyncio.run(task(7)) == 14
 
 
+def test_a_plain_task_in_a_map_gets_the_coroutine_of_another(app):
+    task = declare(app, double)
+    plain = declare(app, lambda number: asyncio.run(task.run(number)))
+    assert outcome(plain.map([1, 2]).delay()) == [2, 4]
+
+
 @pytest.mark.parametrize("is_map", [False, True])
 def test_a_task_is_awaited_beside_a_loop_that_another_has_left(child, is_map):
     async def count(number):
