@@ -5,6 +5,7 @@ import logging
 import re
 
 import pytest
+from django.core.management import CommandError
 
 from operations import Refused, current_claim
 from operations.models import DeadLetter
@@ -102,7 +103,9 @@ def test_a_refused_call_begins_with_its_reason(jobs):
     row = fail_after_a_step(jobs, Refused("sold_out", "No pens are left."))
     text = sekali(f"calls show {row.pk}")
     assert "refused after 1 attempt\nsold_out: No pens are left.\n" in text
-    assert "It runs again" in follow(text)
+    with pytest.raises(CommandError, match="It has finished steps"):
+        follow(text)
+    assert "It runs again" in follow(text.replace(" --reason", " --force --reason"))
 
 
 @feature(DEAD)

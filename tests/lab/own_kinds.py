@@ -7,7 +7,7 @@ import pytest
 from config import celery_app
 from locks.cache import entries
 from operations.calling import submission
-from operations.celery.tasks import durability
+from operations.celery.tasks import declaration, durability
 from operations.definitions import registry
 from operations.store.accepting import deployments
 from sekali import discovery
@@ -21,6 +21,7 @@ class KindsBefore:
         # ``monkeypatch`` may replace a table, and put it back only after :meth:`restore`.
         self._tables = registry._kinds, submission._refused_until
         self._kinds, self._refusals = dict(registry._kinds), dict(submission._refused_until)
+        self._tasks = declaration.tasks, dict(declaration.tasks)
         self._invalidators = [(each.invalidated_by, [*each.invalidated_by]) for each in entries()]
         self._postponed = discovery.postponed, [*discovery.postponed]
 
@@ -29,7 +30,8 @@ class KindsBefore:
         kinds, refusals = self._tables
         changed = {n for n in {*self._kinds, *kinds} if self._kinds.get(n) is not kinds.get(n)}
         changed |= {name for (_, name), _ in refusals.items() - self._refusals.items()}
-        for table, before in ((kinds, self._kinds), (refusals, self._refusals)):
+        # A test's own application has its own copy of each of the shop's shared tasks.
+        for table, before in ((kinds, self._kinds), (refusals, self._refusals), self._tasks):
             if list(table.items()) != list(before.items()):
                 table.clear()
                 table.update(before)

@@ -98,6 +98,8 @@ def time_out(shop, name):
     """Do what the main process does at a hard time limit."""
 
     class Celerys:
+        _already_cancelled = _already_revoked = False
+
         def on_failure(self, _info):
             request = Context(id=task_id, errbacks=[shop.failed.s()])
             shop.app.backend.mark_as_failure(task_id, TimeLimitExceeded(1), request=request)

@@ -28,5 +28,5 @@ def test_only_a_policy_that_evicts_messages_is_a_problem(spare, settings, policy
 
 def test_a_separate_lease_server_with_volatile_lru_gets_advice(spare, settings):  # noqa: F811
     settings.SEKALI_LOCKS_URL = spare("evicting", maxmemory_policy="volatile-lru").url
-    (found,) = (each for each in servers.check_settings() if "locks." in each.problem)
+    (found,) = (each for each in servers.check_settings() if "locks.W002" in each.problem)
     assert found.advice

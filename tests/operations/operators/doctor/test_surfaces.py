@@ -168,7 +168,8 @@ def test_calls_of_an_unknown_kind_are_reported_but_scale_nothing(admin_client, k
     unknown_kinds.expire()
 
     page = read(admin_client, OVERVIEW)
-    link = re.search(rf'task {kind}\. Backlog: 3\..*?href="\.\./([^"]+)">Show the', page, re.DOTALL)
+    name = kind.removeprefix("celery:")
+    link = re.search(rf'task {name}\. Backlog: 3\..*?href="\.\./([^"]+)">Show the', page, re.DOTALL)
     listed = admin_client.get("/admin/operations/" + link[1].replace("&amp;", "&"))
     assert listed.context["cl"].result_count == 3
 

@@ -66,10 +66,15 @@ def test_the_overview_lists_them_and_warns_only_of_the_typo(calls, admin_client)
 def test_their_pages_work_and_an_operator_can_pause_them(calls, admin_client):
     page = f"/admin/operations/kindcontrol/{TIDY}/change/"
     assert "nightly.tidy" in admin_client.get(page).text
-    form = {"accepting": "on", "reason": "Slow"}
-    for paused in (True, False):
-        assert admin_client.post(page, form | {"paused": paused}).status_code == 302
-        assert KindControl.objects.get(kind=TIDY).paused is paused
+    pause, form = (
+        "/admin/operations/kindcontrol/pause/",
+        {"kinds": "nightly.tidy", "reason": "Slow"},
+    )
+    assert admin_client.post(pause, form).status_code == 302
+    assert KindControl.objects.get(kind=TIDY).paused
+    (row,) = admin_client.get(pause).context["pauses"]
+    assert admin_client.post(pause, {"end": row["key"], "reason": "Fast"}).status_code == 302
+    assert not KindControl.objects.get(kind=TIDY).paused
     assert pauses.pause(Author("ops"), "Slow", kinds=["nightly.*"]) == [TIDY]
     assert (
         "Beat calls nightly.tidy" in admin_client.get("/admin/operations/kindcontrol/pause/").text

@@ -15,9 +15,8 @@ from django.apps import apps
 from django.db import IntegrityError, transaction
 from django.test import TestCase
 
-import operations
 from locks.cache import cached
-from operations import NotReady, Refused, current_claim
+from operations import Handle, NotReady, OperationFailed, Refused, current_claim, testing
 from operations.celery import make_durable
 
 app = Celery("three_ways", broker=os.environ["REDIS_URL"])
@@ -138,10 +137,10 @@ def observe(way, name):
     with catching as warned, transaction.atomic():
         results = [app.tasks[name].delay(name) for _ in range(2 if name == "unique" else 1)]
     if way == "drain":
-        operations.testing.drain(skip_waits=True, raise_errors=False)
+        testing.drain(skip_waits=True, raise_errors=False)
     elif way == "worker":
-        with suppress(operations.OperationFailed):
-            operations.Handle(results[0].id).wait()
+        with suppress(OperationFailed):
+            Handle(results[0].id).wait()
     return {"rows": rows(name), "cached": cached_rows(name), "warned": bool(warned)}
 
 

@@ -87,6 +87,7 @@ class ProcessWide:
 
     def set(self, value):
         self.value = value
+        return nullcontext()
 
     def reset(self, _):
         pass
