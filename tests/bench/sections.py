@@ -29,6 +29,8 @@ _POOL = {"BENCH_POOL": "10"}
 #: The defaults of Django and Celery, with which each request and each task connects anew.
 _AS_INSTALLED = {"BENCH_AS_INSTALLED": "1"}
 _RESPONSES = "operations_storedresponse"
+#: The orders a second that each side sustains. The earlier commit must get the same load.
+_capacities = {}
 _main = partial(Comparison, is_main=True)
 
 
@@ -472,7 +474,6 @@ def accept(side, options):
 def latency(side, options):
     """From POST to the commit, with random arrivals at half of what the slower side sustains."""
     sides = {"POST to done": side("sekali"), "Tuned Celery": side("celery")}
-    capacities = {}
 
     def orders(side, count, rate):
         """Return when each order was due to be sent, and when its payment was committed."""
@@ -486,11 +487,11 @@ def latency(side, options):
         return sent, [committed.timestamp() for (committed,) in side.db.execute(sql)]
 
     def measure(side):
-        if side not in capacities:
+        if side not in _capacities:
             sent, done = orders(side, _size(options, 600), 1e9)
-            capacities[side] = len(sent) / (max(done) - min(sent))
+            _capacities[side] = len(sent) / (max(done) - min(sent))
         yield
-        rate = min(capacities.values()) / 2
+        rate = min(_capacities.values()) / 2
         sent, done = orders(side, round(rate * 2 * options.seconds), rate)
         milliseconds = [1000 * (b - a) for a, b in zip(sent, done, strict=True)]
         cuts = quantiles(milliseconds, n=100, method="inclusive")
