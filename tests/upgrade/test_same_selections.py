@@ -33,6 +33,11 @@ def test_selections_and_runs_are_those_of_the_previous_release(
     before, after = run("old", "migrate", "fill", "play"), run("new", "migrate", "play")
     for line, old in before.items():
         new, examples = after[line], str(old["outputs"]["preview"])
+        preview = old["outputs"]["preview"].get("json")
+        if isinstance(preview, dict) and "warnings" in preview:  # the changelog removes this one
+            preview["warnings"] = [
+                each for each in preview["warnings"] if not each.startswith("A replay skips what")
+            ]
         assert list(differences(old["outputs"], new["outputs"], examples)) == [], line
         assert (new["runs"], new["calls"]) == (old["runs"], old["calls"]), line
     runs = [each for scene in before.values() for each in scene["runs"]]
