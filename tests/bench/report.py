@@ -13,6 +13,8 @@ STATEMENTS = "statements per second"
 RATE_USED = "% of the rate used"
 #: Ends the name of a case that runs on the earlier commit.
 EARLIER = ", on the earlier commit"
+#: Stands for the spread of a case that has had only one round. Its rerun measures the spread.
+USUAL_SPREAD = 0.15
 #: More is better of these. The goals of other units are upper bounds.
 _HIGHER_IS_BETTER = (RATE, RATE_USED, "calls at once")
 
@@ -55,7 +57,8 @@ class Result:
         """Whether the loss against the earlier commit exceeds the spread between the rounds."""
         if not (self.change and self.change.values):
             return False
-        spread = max(self.change.values) - min(self.change.values)
+        values = self.change.values
+        spread = max(values) - min(values) if len(values) > 1 else USUAL_SPREAD
         return self.comparison.shortfall(self.change.median, 1) > spread
 
     @property

@@ -76,6 +76,7 @@ def beside_earlier(unit, now, earlier):
         (RATE, [79, 80, 82], [78, 81, 83], "**regression**"),
         (CPU, [120, 121, 125], [118, 120, 122], "**regression**"),
         (RATE, [80], [78, 81, 83], "**regression**"),
+        (RATE, [90], None, ""),  # one round has no spread, so the usual one counts
         (RATE, [79, 80, 82], [95, 101, 103], ""),  # the rerun doesn't confirm the loss
         (RATE, [70, 90, 105], None, ""),  # the loss is within the spread
         (CPU, [79, 80, 82], None, ""),  # less is better
