@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 #: ``CHANGELOG.md``. What differs is written as "step: path", and matched as a pattern.
 DIFFERENCES = [
     ("sekali calls bulk-cancel", r"json\.warnings$", "no longer has the general warning"),
-    ("", r"^ROWS: auditentry\.before\.letter$", "names a dead letter only by its number"),
+    ("", r"^ROWS: auditentry\.before\.letter$", "omits a dead letter's category and `celery:`"),
 ]
 
 

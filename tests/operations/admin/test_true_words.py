@@ -8,7 +8,7 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations.formats.choices import RunAction
-from operations.models import DeadLetter, Operation, ReplayRun
+from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
 from operations.operators.bulk_actions.letter_filter import LetterFilter
 from operations.operators.dead_letters import groups, review
 from operations.operators.diagnostics.doctor import work
@@ -172,3 +172,13 @@ def test_only_a_replay_has_a_trial_and_failures(chief):
         page = chief.get(f"{ADMIN}/replayrun/{run.pk}/change/").text
         shown = {"Canary" in form, "Failure limit" in form, "Dead again" in page, "Pace" in page}
         assert shown == {action == RunAction.REPLAY}
+
+
+def test_the_audit_entry_of_a_decision_still_names_the_call_when_the_letter_is_gone(chief):
+    letter = dead_letter()
+    letter.kind = "celery:shop.ship"
+    review.discard(letter, by=operator(), reason="Obsolete")
+    DeadLetter.objects.all().delete()
+    page = chief.get(f"{ADMIN}/auditentry/{AuditEntry.objects.get().pk}/change/").text
+    assert f"letter: shop.ship {letter.operation_id}" in page
+    assert "celery:" not in AuditEntry.objects.get().before["letter"]
