@@ -47,7 +47,7 @@ def send_copies(shop: Shop) -> None:
     ]
     print(f"{_COPIES} requests made {_count(len(ids), 'review')} and {_count(len(calls), 'call')}.")
     for call in calls:
-        print(f"The call of {call['kind']} is {_outcome(call)}.")
+        print(f"The call of {call['kind'].removeprefix('celery:')} is {_outcome(call)}.")
         _print_link(shop, call)
 
 
