@@ -83,7 +83,7 @@ def test_a_pattern_holds_a_task_that_was_never_called(shop, page):
     says(page, "The pause of shop.tasks.*_order holds", "Reason: The prices are wrong")
     look(page, "still-paused")
     go(page, "Overview")
-    says(page, "by the pause of shop.tasks.*_order")
+    says(page, "held by the pause of shop.tasks.*_order")
     look(page, "paused-kinds")
     page.locator(".attention").get_by_role("link", name="is paused").click()
     page.get_by_label("Why it ends").fill("The prices are right")

@@ -49,6 +49,15 @@ def test_refused_and_postponed_calls_have_not_succeeded(admin):
         assert text in page
 
 
+@pytest.mark.parametrize(("ending", "is_green"), [(DONE, True), (DECLINED, False)])
+def test_an_ended_bulk_action_is_green_only_without_refusals(admin, ending, is_green):
+    run = replay(2)
+    end(DONE, ending)
+    assert advance(run).state == "done"
+    for page in RUNS, f"{RUNS}{run.pk}/change/":
+        assert ("state-done" in read(admin, page)) is is_green
+
+
 @pytest.mark.parametrize(
     ("endings", "state"),
     [
