@@ -25,6 +25,24 @@ def runs(shop, run):
     return Counter(json.dumps(each) for each in shop.notes(run))
 
 
+def errbacks_of_bodies(shop, run):
+    """The errbacks that have run for the first task of a failed chord's body.
+
+    Plain Celery drops those if the body is a chain. Such a task never starts, and its
+    errback has the next number.
+    """
+    names = {name for name, _ in shop.notes(run)}
+    return Counter(
+        {
+            json.dumps([name, given])
+            for name, given in shop.notes(run)
+            for seed, number in [name.split(".")]
+            if given == "link_error" and number != "end"
+            if f"{seed}.{int(number) - 1}" not in names
+        }
+    )
+
+
 def is_idle(shop):
     with psycopg.connect(shop.database) as session:
         return not session.execute(_WORK_LEFT).rowcount
@@ -51,6 +69,6 @@ def test_random_canvases_run_as_on_plain_celery(new_shop, locks, seeds):
         wait_until(lambda: is_idle(shop), every=0.3)
         repeated = {name for name, moment in shop.notes("death") if moment == "after"}
         again = Counter(each for each in expected if json.loads(each)[0] in repeated)
-        actual = runs(shop, run)
+        actual = runs(shop, run) - (errbacks_of_bodies(shop, run) - expected)
         assert (actual - expected - again, expected + again - actual) == ({}, {}), run
     assert {moment for _, moment in shop.notes("death")} == {"before", "after"}

@@ -72,8 +72,8 @@ need their errbacks. Without a stored result, or after a freeze, both the link a
 run. Plain Celery runs no errback, even if the whole worker has died."""
 
 UNSTORED_CALL_IS_REFUSED = """A `delay()` that returns has stored its call, so it raises while the
-database is down, even if the task needs no database. The caller knows that nothing was accepted,
-and a task that is the caller becomes a dead letter. `sekali=False` lets such a task go out."""
+database is down, even if the task needs no database. The caller knows that nothing was accepted.
+`sekali=False` lets such a task go out."""
 
 LOST_LEASE_ROLLS_BACK = """A transaction holds its lease until the commit, and rolls back if the
 lease is lost, since another holder may have read the old rows. redis-py's lock has ended by then,
@@ -149,7 +149,7 @@ TABLE = [
     *twins(outages.call_from_view, is_long=True,
            plain=NONE, sekali=Harm(lost=1, failed=1), exception=UNSTORED_CALL_IS_REFUSED),
     *twins(outages.call_from_task, is_long=True,
-           plain=NONE, sekali=Harm(lost=1, failed=1), exception=UNSTORED_CALL_IS_REFUSED),
+           plain=NONE, sekali=NONE),
     *twins(outages.link_needs_database, is_long=True,
            plain=Harm(lost=1, failed=1), sekali=NONE),
 
