@@ -36,7 +36,7 @@ is_replaced             SUCCESS  SUCCESS  SUCCESS  done       done       done   
 replacement_fails       FAILURE  FAILURE  FAILURE  done       dead       done        fresh
 replacement_breaks_off  FAILURE  FAILURE  STARTED  done       dead       done        fresh
 replacement_waits       PENDING  PENDING  STARTED  done       pending    done        fresh
-is_async                PENDING  PENDING  FAILURE  dead       dead       dead        fresh
+is_async                PENDING  PENDING  SUCCESS  done       done       done        fresh
 times_out               FAILURE  FAILURE  FAILURE  dead       dead       dead        fresh
 is_lost_once            FAILURE  SUCCESS  SUCCESS  done       done       done,lost   fresh
 is_lost_for_good        FAILURE  FAILURE  FAILURE  dead       dead       lost        fresh
@@ -50,7 +50,7 @@ WITHOUT_BACKEND = {
     # Plain Celery fails this one only as it writes to a backend. ``get()`` raises on both sides.
     "returns_no_json": EXPECTED["returns"] | {"plain": "FAILURE", "result": "FAILURE"},
     "has_an_inner_retry": EXPECTED["has_an_inner_retry"] | {"result": "FAILURE"},
-    "is_async": EXPECTED["is_async"] | {"result": "FAILURE"},
+    "is_async": EXPECTED["is_async"] | {"result": "SUCCESS"},
     "replacement_breaks_off": EXPECTED["replacement_breaks_off"] | {"result": "PENDING"},
 }
 
@@ -59,6 +59,7 @@ EVERYBODY = {"result", "events", "stored", "rest", "metrics"}
 LISTED = {
     "is_not_ready": EVERYBODY,  # these two run again, and do succeed
     "is_lost_once": EVERYBODY,
+    "is_async": {"events", "stored", "rest", "metrics"},  # plain Celery doesn't await it
     "ignores": {"stored", "rest", "metrics"},
     "replacement_fails": {"stored", "metrics"},
     "replacement_breaks_off": {"stored", "metrics"},

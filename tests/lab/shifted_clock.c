@@ -5,6 +5,7 @@
 
 #define _GNU_SOURCE
 #include <fcntl.h>
+#include <semaphore.h>
 #include <stdlib.h>
 #include <sys/mman.h>
 #include <sys/syscall.h>
@@ -51,4 +52,11 @@ time_t time(time_t *now)
     if (now)
         *now = precise.tv_sec;
     return precise.tv_sec;
+}
+
+/* Some builds of Python wait for a lock until a time of day, which the kernel has not shifted. */
+int sem_timedwait(sem_t *restrict semaphore, const struct timespec *restrict until)
+{
+    struct timespec unshifted = {until->tv_sec - *shift, until->tv_nsec};
+    return sem_clockwait(semaphore, CLOCK_REALTIME, &unshifted);
 }

@@ -314,4 +314,5 @@ def sync(claim: Claim, _payload: Payload) -> None:
     snapshot = fetch_snapshot(claim.owner_id)
     with claim.fenced():
         apply_snapshot(claim.owner_id, snapshot)
+        Effect.objects.create(operation_id=claim.id, epoch=claim.epoch, label="")
         claim.finish()
