@@ -3,6 +3,7 @@
 The message in the old queue stays there. It is harmless, like any second message of a call.
 """
 
+import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
@@ -22,13 +23,20 @@ BATCH = 200
 
 
 class Rerouting:
-    """Goes through the unread queues in batches, so that calls which must stay hide no others."""
+    """Checks one batch of one unread queue at a time.
 
-    _after: datetime | None = None
+    The queues take turns, and each goes on behind its last batch, so that calls which must stay
+    hide no others. A queue keeps its turn while whole batches move.
+    """
+
+    def __init__(self) -> None:
+        self._after: dict[str, datetime | None] = {}
+        self._checked_at: dict[str, float] = {}
 
     def move(self, kinds: list[str], unread: list[str], with_workers: set[str]) -> int:
         """Move the calls whose task's present queue has a worker, and return how many."""
-        rows = delivery.find_overdue(kinds, BATCH, unread, self._after)
+        checked = min(unread, key=lambda queue: self._checked_at.get(queue, 0))
+        rows = delivery.find_overdue(kinds, BATCH, [checked], self._after.get(checked))
         moved = Counter(
             (declaration.tasks[row["kind"]].name, row["queue"], queue)
             for row, queue in _with_present_queues(rows)
@@ -36,7 +44,9 @@ class Rerouting:
         )
         if not moved:
             times = sorted(row["due_at"] for row in rows)
-            self._after = times[BATCH - 1] if len(times) >= BATCH else None
+            self._after[checked] = times[BATCH - 1] if len(times) >= BATCH else None
+        if moved.total() < BATCH:
+            self._checked_at[checked] = time.monotonic()
         for (task, old, new), count in moved.items():
             reason = f"No worker reads the queue {old}, and the task's queue is now {new}."
             log.warning("calls_rerouted", extra={"task": task, "count": count, "reason": reason})

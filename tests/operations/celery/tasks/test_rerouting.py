@@ -95,6 +95,24 @@ def test_calls_that_stay_hide_no_later_ones(app, echo, monkeypatch):
     assert Operation.objects.get(queue="media").task_id == routed.id
 
 
+def test_each_search_checks_one_queue_and_stays_while_whole_batches_move(app, echo, monkeypatch):
+    monkeypatch.setattr(rerouting, "BATCH", 2)
+    for queue in ("a", "b", "z"):
+        echo.apply_async(queue=queue)
+    deploy(app)
+
+    def search(new_calls=0):
+        app.conf.task_routes = {"echo": {"queue": "celery"}}
+        for _ in range(new_calls):
+            echo.delay()
+        app.conf.task_routes = {"echo": {"queue": "media"}}
+        Operation.objects.exclude(sent_at=None).update(due_at=F("sent_at"))
+        return dispatching.resend_lost(["celery:echo"])
+
+    assert [search(3), search(), search(), search()] == [0, 0, 2, 1]
+    assert [search(1), search(), search(), search()] == [0, 0, 0, 1]
+
+
 def test_a_call_is_not_moved_with_the_payload_from_before_a_merge(app, echo):
     echo.delay()
     make_overdue()
