@@ -489,7 +489,7 @@ alone("1")  # type: ignore[arg-type]
 def test_mypy_checks_the_arguments(tmp_path):
     """An ignore comment without its error fails too."""
     config = tmp_path / "mypy.ini"
-    modules = "operations,operations.calling.*,locks,locks.leases.*"
+    modules = "operations,operations.calling.*,operations.engine.*,locks,locks.leases.*"
     config.write_text(
         f"[mypy]\nwarn_unused_ignores = 1\nfollow_imports = skip\ncache_dir = {tmp_path}\n"
         "no_site_packages = 1\n"
