@@ -23,6 +23,7 @@ from operations.engine.broker.messages import queue_name
 from operations.engine.pulling import slot, task, task_events, wake_up
 from operations.engine.pulling.threads.pool import Threads
 from operations.formats.names import QUEUE_PREFIX, TASK_PREFIX
+from operations.models import Node
 from operations.store.accepting import deployments
 
 #: Seconds between two readings of the pool's events.
@@ -80,7 +81,8 @@ class Operations(bootsteps.Step):
                 f"Operations cannot run on gevent or eventlet. Remove {QUEUE_PREFIX}* from -Q, or "
                 "use --pool=prefork or --pool=threads."
             )
-        slot.threads = Threads(parent, sekali_connections)
+        is_dedicated = options.get("sekali_role") == Node.Role.SEKALI_WORKER
+        slot.threads = Threads(parent, sekali_connections, is_dedicated=is_dedicated)
 
 
 def _is_on_broker_of_operations(app: Any) -> bool:

@@ -3,6 +3,7 @@
 ============  ======================================================================
 ``pool``      prepares a thread for a turn, and stops a worker whose threads are stuck
 ``attempts``  an attempt among others, and one that must run alone
+``overtime``  lets a turn go on while nothing else waits
 ``watchdog``  enforces the time limits
 ============  ======================================================================
 

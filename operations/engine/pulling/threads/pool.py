@@ -14,12 +14,14 @@ from celery.result import allow_join_result
 from celery.worker import state
 
 from operations.celery.main.tickets import snapshot
+from operations.definitions import Kind
 from operations.engine.pulling import TURN, processes
 from operations.engine.pulling.lost_claims import Ending
 from operations.engine.pulling.threads import programs
 from operations.engine.pulling.threads.attempts import Gate, OnThread
 from operations.engine.pulling.threads.borrower import new_borrower
 from operations.engine.pulling.threads.connection_pool import Pool
+from operations.engine.pulling.threads.overtime import Overtime
 from operations.engine.pulling.threads.watchdog import Watchdog
 from operations.observability import logs, process_counts, traces
 from operations.running.attempts import event_loop
@@ -39,13 +41,16 @@ def _is_stopping() -> bool:
 
 
 class Threads:
-    """Starts its own threads at the first turn, since a worker may only ever run tasks."""
+    """Starts its own threads at the first turn, since a worker may only ever run tasks.
 
-    def __init__(self, worker: Any, connections: int | None) -> None:
-        self._worker, self._size = worker, int(worker.concurrency)
+    :param is_dedicated: the worker is a ``sekali_worker``, which runs no Celery tasks
+    """
+
+    def __init__(self, worker: Any, connections: int | None, *, is_dedicated: bool) -> None:
+        self._worker, self._size, self._is_dedicated = worker, int(worker.concurrency), is_dedicated
         self._connections = connections or min(self._size + 1, CONNECTIONS)
         self._own, self._starting = threading.local(), threading.Lock()
-        self._gate = Gate(_is_stopping)
+        self._gate, self._overtime = Gate(_is_stopping), Overtime()
         self._watchdog = Watchdog(self._stop_if_stuck)
         self._lender: Pool | None = None
         self._exit_code, self._for_good = os.EX_OK, ExitStack()
@@ -77,6 +82,13 @@ class Threads:
         finally:
             db.give_back()
             self._gate.leave(name)
+
+    def can_spare_thread(self, kind: Kind) -> bool:
+        """Return whether a turn of this operation may go on, since nothing else waits.
+
+        Only ``sekali_worker`` can know that. Any other worker may have tasks in its queues.
+        """
+        return self._is_dedicated and self._gate.is_open and self._overtime.is_allowed(kind)
 
     def stop(self, name: str, ending: Ending, reason: str) -> None:
         """Give up the running attempt of the turn with this name."""

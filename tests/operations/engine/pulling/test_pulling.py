@@ -60,6 +60,16 @@ def test_kinds_on_one_worker_take_turns(stack, job):
     assert 3 <= [row.kind for row in done[:10]].count("pulling.job") <= 7
 
 
+@pytest.mark.parametrize(("others", "turns"), [(0, 2), (1, 6)])
+def test_a_threads_turn_is_extended_unless_another_operation_is_due(stack, job, others, turns):
+    operation("pulling.other")(lambda: None).enqueue_many([{}] * others)
+    job.enqueue_many([{"action": "outlast the turn"}] * 5)
+    job.enqueue("outlast the turn")
+    start(stack, "--no-dispatcher", "--threads=1", TURN="0.3", **PROJECT)
+    assert [row.state for row in ended()] == ["done"] * 6
+    assert count_tasks() == turns
+
+
 def test_one_message_wakes_all_idle_threads(stack, job):
     job.enqueue_many([{"action": "hang"}] * 3)
     job.enqueue("hang")

@@ -4,6 +4,7 @@ import math
 import time
 import uuid
 from contextlib import nullcontext
+from unittest.mock import Mock
 
 import psycopg
 import pytest
@@ -20,6 +21,7 @@ from operations.engine.store import candidates
 from operations.models import Attempt, Heartbeat, KindControl, Operation
 from operations.store.claiming import next_up
 from operations.store.database.prepared import Plans
+from operations.store.ended import reading
 from tests.lab.waiting import wait_until
 from tests.operations.running.attempts.running import elsewhere, failures, row, sql, write, written
 
@@ -91,6 +93,17 @@ def test_state_that_nobody_saw_being_made_does_not_reach_the_next_attempt(atomic
 
     pull(two_of(work, atomic=atomic, max_retries=0)[0])
     assert seen == [(False, None, 0)] * 2
+
+
+@pytest.mark.parametrize("is_due", [True, False])
+def test_the_call_of_a_message_is_read_only_if_the_search_misses_it(is_due, monkeypatch):
+    first, _ = two_of(effect)
+    if not is_due:
+        first.cancel()
+    read = Mock(wraps=reading.named)
+    monkeypatch.setattr(reading, "named", read)
+    assert pull(first)[-1] == ["done" if is_due else "cancelled", "done"]
+    assert read.called is not is_due
 
 
 def with_hook(claim):

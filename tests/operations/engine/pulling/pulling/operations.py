@@ -26,6 +26,8 @@ def job(claim, action: str = ""):
         os.kill(os.getpid(), signal.SIGKILL)
     if action == "hang":
         time.sleep(1000)
+    if action == "outlast the turn":
+        time.sleep(pool.TURN)
     if action == "stop":
         os.kill(os.getpid(), signal.SIGTERM)
         wait_until(lambda: state.should_stop is not None)
