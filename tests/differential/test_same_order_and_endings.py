@@ -85,11 +85,12 @@ def locked(shop):
 
 
 @contextmanager
-def failing_claim(worker):
-    """End the block only when the worker has failed to claim one more call."""
+def failing_claim(worker, shop, expected):
+    """End the block only when the worker has failed to claim one more call, if any is left."""
     before = worker.output().count("attempt_interrupted")
+    left = {name for name, end in expected.items() if end == "SUCCESS"} - set(starts_of(shop))
     yield
-    wait_until(lambda: worker.output().count("attempt_interrupted") > before)
+    wait_until(lambda: not left or worker.output().count("attempt_interrupted") > before)
 
 
 def send(shop, groups):
@@ -134,7 +135,8 @@ def compare(request, new_service, locks):
                 send(side, later)
             for number, outage in enumerate(outages):
                 gates = wait_until(lambda: gates_of(shop)[number:])  # noqa: B023
-                with outage(shop), failing_claim(worker) if until_a_claim_fails else nullcontext():
+                until = failing_claim(worker, shop, expected)
+                with outage(shop), until if until_a_claim_fails else nullcontext():
                     (shop.path.parent / gates[0]).touch()
                     time.sleep(chance.uniform(1, 3))
             # RabbitMQ itself drops an expired message of plain Celery, so no worker reports it.
