@@ -16,6 +16,7 @@ def call_from_view(site):
 def call_from_task(site):
     """Neither task needs the database."""
     _charge_in_outage(site, site.delay, "charge_and_mail", "a")
+    wait_until(lambda: site.world.noted("mail"))  # it has no row at first
     site.finish()
     return harm_of(site, wanted=["a"], happened=site.world.noted("mail"))
 
