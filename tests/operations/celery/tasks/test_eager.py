@@ -305,7 +305,7 @@ def test_drain_finishes_and_then_raises_the_first_error(call):
     def also_broken():
         raise IndexError
 
-    *_, last = call(broken), call(also_broken), call(count)
+    *_, last = call(broken, max_retries=0), call(also_broken, max_retries=0), call(count)
     with pytest.raises(OverflowError) as raised:
         testing.drain()
     text = "".join(traceback.format_exception(raised.value))
