@@ -4,6 +4,7 @@
 """
 
 import sys
+from functools import cache
 
 from django.core.checks import Tags, register
 
@@ -31,6 +32,7 @@ def connect_broker() -> None:
     waking.send = lazy.function(lambda: selection.wake)
 
 
+@cache  # ``ready()`` may run again, and would register new proxies
 def register_checks() -> None:
     for check in checks.ALL:
         register(check, checks.TAG)
