@@ -11,6 +11,7 @@ from tests.locks.conftest import spare  # noqa: F401
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
+@pytest.mark.usefixtures("broker")
 @pytest.mark.parametrize("policy", ["volatile-lru", "allkeys-lru"])
 def test_only_a_policy_that_evicts_messages_is_a_problem(spare, settings, policy):  # noqa: F811
     server = spare("evicting", maxmemory_policy=policy)

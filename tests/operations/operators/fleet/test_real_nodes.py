@@ -87,15 +87,19 @@ def test_the_first_worker_to_reconnect_leaves_the_tasks_of_a_live_one(site, app,
     site.env["SEKALI_CLAIM_TTL"] = "120"
     with ExitStack() as stack:
         wires = {name: stack.enter_context(Proxy(database)) for name in ("early", "late")}
+        started = {}
         for name, wire in wires.items():
             site.env["PGPORT"] = str(wire.port)
-            stack.callback(site.worker(f"-c 1 -n {name}@h -Q {name}").kill)
+            started[name] = site.worker(f"-c 1 -n {name}@h -Q {name}")
+            stack.callback(started[name].kill)
         running = app.tasks["wait"].apply_async(queue="late")
         wait_until(lambda: "started" in site.notes.of(running.id))
         wait_until(lambda: Node.objects.count() == 2)
         for wire in wires.values():
             wire.black_hole()
-        wait_until(lambda: all(wire.swallowed for wire in wires.values()))
+        wires["early"].reset_all()  # or the worker would wait for 20 seconds before it gives up
+        wait_until(lambda: "node_not_recorded" in started["early"].output())
+        wait_until(lambda: wires["late"].swallowed)
         Operation.objects.update(due_at=Now())  # the outage has lasted until the claim expired
         Heartbeat.objects.all().delete()
 
