@@ -16,4 +16,4 @@ patches:
   - {target: {kind: Deployment}, path: common.yaml}
   - {target: {kind: Job}, path: common.yaml}
 images:
-  - {name: sekali, newName: registry.example.org/sekali, newTag: "0.19.0"}
+  - {name: sekali, newName: registry.example.org/sekali, newTag: "0.20.0"}

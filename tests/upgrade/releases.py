@@ -24,6 +24,7 @@ COMMITS = {
     "0.16.0": "b84e9cdf",
     "0.17.0": "f46fc2ce",
     "0.18.0": "f5594585",
+    "0.19.0": "66ed868b",
 }
 OLDEST, *BETWEEN, PREVIOUS = COMMITS.values()
 *_, PREVIOUS_VERSION = COMMITS

@@ -182,7 +182,7 @@ def test_an_old_web_process_stores_calls_throughout_the_upgrade(
         assert database.execute(ours).fetchall() == [("done",)]
 
 
-@pytest.mark.parametrize("release", ["0.4.0", "0.17.0", "0.18.0"])
+@pytest.mark.parametrize("release", ["0.4.0", "0.17.0", "0.19.0"])
 def test_what_a_release_left_waiting_runs_once_on_celery_worker(
     lab, postgres, broker, locks, cache_server, tmp_path_factory, release
 ):

@@ -21,10 +21,7 @@ pytestmark = pytest.mark.slow
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``CHANGELOG.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = [
-    ("sekali calls bulk-cancel", r"json\.warnings$", "no longer has the general warning"),
-    ("", r"^ROWS: auditentry\.before\.letter$", "omits a dead letter's category and `celery:`"),
-]
+DIFFERENCES = []
 
 
 def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():

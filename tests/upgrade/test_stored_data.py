@@ -186,7 +186,7 @@ print(json.dumps([{", ".join(expressions)}], default=str))
     return json.loads(project.run("-c", code, **env).splitlines()[-1])
 
 
-@pytest.mark.in_ci("0.17.0-none", "0.18.0-*")
+@pytest.mark.in_ci("0.17.0-none", "0.19.0-*")
 @pytest.mark.parametrize(
     ("release", "defaults"), [*((each, "none") for each in [*COMMITS][2:]), ("0.17.0", "0.17")]
 )
