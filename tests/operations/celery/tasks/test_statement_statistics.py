@@ -10,7 +10,7 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from tests.operations.celery.tasks.callers import app, echo, sql, stored
+from tests.operations.celery.tasks.callers import app, echo, stored
 
 __all__ = ["app", "echo"]
 
@@ -39,6 +39,9 @@ def test_no_entry_has_an_argument(echo, entries_with, has_query_log):
     assert not entries_with("secret")
 
 
-def test_the_procedure_of_the_previous_release_works_but_shows_its_values(entries_with):
-    assert sql("CALL operations_store_calls('[]', '{secret}', NULL, NULL)") == (True, None)
+def test_a_procedure_would_show_its_values(entries_with):
+    with connection.cursor() as cursor:
+        cursor.execute("CREATE PROCEDURE pg_temp.store(argument text) LANGUAGE sql AS ''")
+        cursor.execute("CALL pg_temp.store('secret')")
+        cursor.execute("DROP PROCEDURE pg_temp.store")
     assert entries_with("secret") == (connection.pg_version < 170000)
