@@ -3,12 +3,15 @@
 Each test fails if the library renames one.
 """
 
+import inspect
 import io
 from unittest import mock
 
 import httpx
+import psycopg
 import pytest
 from celery import Celery
+from celery.exceptions import SoftTimeLimitExceeded
 from django.core.handlers.wsgi import WSGIRequest
 from django.db import connection, transaction
 
@@ -71,3 +74,9 @@ def test_httpx_connects_through_network_backend():
         pytest.raises(httpx.HTTPError, match=r"^own$"),
     ):
         client.get(f"http://127.0.0.1:{CLOSED_PORT}/")
+
+
+def test_psycopg_waits_with_a_list_of_interruptions():
+    assert "_INTERRUPTED" in inspect.unwrap(psycopg.Connection.wait).__code__.co_names
+    others = set(psycopg.connection._INTERRUPTED) - {SoftTimeLimitExceeded}
+    assert others == {KeyboardInterrupt, SystemExit}

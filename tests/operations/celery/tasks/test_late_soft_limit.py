@@ -1,21 +1,26 @@
-"""Celery's soft time limit expires at each place after a task has ended."""
+"""Celery's soft time limit expires during a query, and at each place after a task has ended."""
 
 import contextvars
 import signal
 import sys
 import threading
-from contextlib import contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager, suppress
 
+import psycopg
 import pytest
 from billiard.pool import SIG_SOFT_TIMEOUT, soft_timeout_sighandler
 from celery.app import trace
 from celery.exceptions import SoftTimeLimitExceeded
-from django.db import connections
+from django.contrib.auth.models import Group
+from django.db import OperationalError, connection, connections
 
 from locks.leases import jobs
 from operations.celery.child import soft_limit
 from operations.models import DeadLetter
 from operations.running.attempts import heartbeat
+from operations.testing import drain
+from tests.lab.waiting import wait_until
 from tests.operations.celery.tasks.prefork_child import child, ended
 
 pytestmark = pytest.mark.slow
@@ -26,7 +31,8 @@ EVENTS, TOOL = sys.monitoring.events, 3
 
 
 @pytest.fixture(autouse=True)
-def _billiards_handler():
+def _billiards_handler(monkeypatch):
+    monkeypatch.setattr(psycopg.connection, "_INTERRUPTED", (KeyboardInterrupt, SystemExit))
     usual = signal.signal(SIG_SOFT_TIMEOUT, soft_timeout_sighandler)
     yield
     signal.signal(SIG_SOFT_TIMEOUT, usual)
@@ -103,6 +109,56 @@ def test_the_task_is_still_interrupted(child):
     assert DeadLetter.objects.get().error_type == "SoftTimeLimitExceeded"
     with pytest.raises(SoftTimeLimitExceeded):
         expire()  # as in a later task that is not durable
+
+
+def query_until_the_limit():
+    def expire_during_the_query(thread):
+        wait_until(lambda: other.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount)
+        signal.pthread_kill(thread, SIG_SOFT_TIMEOUT)
+
+    with (
+        psycopg.connect(**connection.get_connection_params()) as other,
+        ThreadPoolExecutor() as pool,
+    ):
+        other.execute("SELECT pg_advisory_xact_lock(1)")
+        pool.submit(expire_during_the_query, threading.get_ident())
+        connection.cursor().execute("SELECT pg_advisory_xact_lock(1)")
+
+
+def test_a_task_can_clean_up_after_a_limit_during_a_query(child):
+    def report():
+        try:
+            query_until_the_limit()
+        finally:
+            Group.objects.create(name="cleaned")
+
+    soft_limit.install()
+    child.body = report
+    child.run()
+    assert Group.objects.filter(name="cleaned").exists()
+    assert DeadLetter.objects.get().error_type == "SoftTimeLimitExceeded"
+
+
+def test_without_the_guard_the_limit_leaves_the_connection_unusable(database):
+    with closing(connection):
+        with pytest.raises(SoftTimeLimitExceeded):
+            query_until_the_limit()
+        with pytest.raises(OperationalError, match="another command is already in progress"):
+            Group.objects.count()
+
+
+def test_an_atomic_task_that_swallows_a_limit_during_a_query_is_not_done(child):
+    @child.task.app.task(name="sweep", shared=False, lazy=False, sekali={"atomic": True})
+    def sweep():
+        Group.objects.create(name="swept")
+        with suppress(SoftTimeLimitExceeded):
+            query_until_the_limit()
+
+    soft_limit.install()
+    sweep.delay()
+    drain(raise_errors=False)
+    assert not Group.objects.filter(name="swept").exists()
+    assert DeadLetter.objects.get().error_type == "TransactionManagementError"
 
 
 interrupted = []
