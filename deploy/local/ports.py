@@ -3,6 +3,7 @@
 import socket
 
 HOST = "127.0.0.1"
+_HIGHEST = 65_535
 
 
 class Ports:
@@ -15,12 +16,12 @@ class Ports:
     def take(self, preferred: int) -> int:
         """The preferred port or, if it is taken, the next free one.
 
-        Raises ``RuntimeError`` when a hundred ports in a row are taken.
+        Raises ``RuntimeError`` if all ports up to the highest are taken.
         """
-        for port in range(preferred, preferred + 100):
+        for port in range(preferred, _HIGHEST + 1):
             if is_free(port) and _reserve(port):
                 return port
-        raise RuntimeError(f"no free port between {preferred} and {preferred + 99}")
+        raise RuntimeError(f"no free port between {preferred} and {_HIGHEST}")
 
 
 def is_free(port: int) -> bool:

@@ -84,6 +84,14 @@ def test_a_taken_port_is_skipped() -> None:
         assert ports.take(first) == first + 2, "the first was given out, the second is taken"
 
 
+def test_the_search_passes_a_long_run_of_taken_ports_and_ends_at_the_highest(monkeypatch):
+    monkeypatch.setattr("deploy.local.ports._reserve", lambda port: port == FIRST_PORT + 1000)
+    monkeypatch.setattr("deploy.local.ports.is_free", lambda _: True)
+    assert Ports().take(FIRST_PORT) == FIRST_PORT + 1000
+    with pytest.raises(RuntimeError, match=r"no free port between 65000 and 65535"):
+        Ports().take(65_000)
+
+
 def test_two_runs_that_start_together_never_share_a_port() -> None:
     """Nobody listens yet. The port is free again when its process has ended."""
     first = Ports().take(FIRST_PORT + 400)

@@ -294,11 +294,7 @@ class Lab:
 
     def port(self) -> int:
         """A free port. Each port is returned once."""
-        try:
-            port = self._ports.take(self._next_port)
-        except RuntimeError:  # another lab has reserved a long run of ports here
-            self._next_port += 100
-            return self.port()
+        port = self._ports.take(self._next_port)
         self._next_port = port + 1
         return port
 
