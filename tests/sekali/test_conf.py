@@ -77,6 +77,31 @@ def test_every_setting_accepts_the_text_form_of_its_variable(environ):
     assert project(SEKALI_RETRY_BACKOFF="1,2").SEKALI_RETRY_BACKOFF == (1, 2)
 
 
+def test_every_setting_reads_a_list_a_tuple_and_its_variable_alike(environ):
+    def read(setting, **settings):
+        try:
+            return repr(getattr(project(**settings), setting.attribute))
+        except ImproperlyConfigured:
+            return "refused"
+
+    for setting in conf.declared():
+        items = [1, 2.5] if setting.reader is env.seconds_list else ["a@b.de", "c@d.de"]
+        expected = "refused"
+        if isinstance(setting.default, list | tuple):
+            environ[setting.name] = ",".join(map(str, items))
+            assert (expected := read(setting)) != "refused"
+            environ.clear()
+        for form in (list, tuple):
+            assert read(setting, **{setting.name: form(items)}) == expected, setting.name
+
+
+def test_a_delay_in_a_list_is_a_number_its_text_or_a_timedelta(environ):
+    found = project(SEKALI_RETRY_BACKOFF=[0, "15", timedelta(minutes=2)])
+    assert found.SEKALI_RETRY_BACKOFF == (0, 15, 120)
+    with pytest.raises(ImproperlyConfigured, match="SEKALI_RETRY_BACKOFF must be seconds"):
+        project(SEKALI_RETRY_BACKOFF=[5, "2m"]).variables()
+
+
 @pytest.mark.parametrize(
     ("name", "text"),
     [("SEKALI_RETRY_BACKOFF", "1;2"), ("SEKALI_BODY_LIMIT", "1"), ("SEKALI_STORE_LOGS", "maybe")],
