@@ -97,6 +97,26 @@ def test_the_advice_holds_when_the_attempt_has_failed_since(jobs, push):
 
 
 @feature(RETRIES)
+def test_calls_that_are_named_by_id_are_only_counted_without_a_reason(jobs, push):
+    done = jobs.attempt(jobs.call(push, 7))
+    first, second, other = (jobs.call(push, 7) for _ in range(3))
+    cancel = (*bulk_cancel(jobs), f"--id={first.pk},{second.pk},{done.pk}")
+    said = command(*cancel)
+    assert said.startswith(f"{done.pk}: No such call is waiting.\nCalls to cancel: 2.\n")
+    assert said.endswith("To go ahead, add a --reason for the audit log.\n")
+    assert [str(row.task_id or row.pk) in said for row in (first, second, other)] == [
+        True,
+        True,
+        False,
+    ]
+    call_command(*cancel, "--json", "--limit=1", stdout=(out := StringIO()), stderr=StringIO())
+    assert json.loads(out.getvalue())["count"] == 1
+    assert "Calls to cancel: 0." in command(*bulk_cancel(jobs), f"--id={done.pk}")
+    assert {fresh(row).state for row in (first, second, other)} == {"pending"}
+    assert "Cancelled calls: 2." in command(*cancel, REASON)
+
+
+@feature(RETRIES)
 def test_attempts_that_begin_or_end_during_the_cancel_are_counted(jobs, push, monkeypatch):
     ends, begins, _ = hold(jobs.call(push, 7)), jobs.call(push, 7), jobs.call(push, 7)
     wait_for_end = run_output.wait_for_end
