@@ -17,6 +17,7 @@ from sekali.conf import conf
 #: The timeout for a mail server in seconds, unless the project sets one. Django's default is none.
 MAIL_TIMEOUT = 20
 
+_SCHEME = re.compile(r"\s*\w+://")
 #: Replaces markup characters with lookalikes, because no way of escaping works in every chat.
 _MARKUP = str.maketrans("<>[]`*~|\\", "\u2039\u203a()'\u2217\u223c\u00a6\u2216")
 #: The places where a zero-width space is inserted to break up a mention, an entity or a link.
@@ -52,7 +53,7 @@ class Receiver:
     address: str = field(repr=False)
 
     def __str__(self) -> str:
-        scheme = re.match(r"\w+://", self.address)
+        scheme = _SCHEME.match(self.address)
         return f"receiver {self.number} ({scheme[0] if scheme else 'mail'})"
 
     @property
@@ -61,7 +62,7 @@ class Receiver:
 
     @property
     def is_url(self) -> bool:
-        return "://" in self.address
+        return bool(_SCHEME.match(self.address))
 
     @property
     def keeps_alerts(self) -> bool:

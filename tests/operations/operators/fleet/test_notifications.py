@@ -10,6 +10,7 @@ from unittest import mock
 
 import pytest
 import requests
+from django.core import checks
 from django.core.mail.backends import locmem
 from django.core.management import CommandError, call_command
 from django.db.models.functions import Now
@@ -426,6 +427,25 @@ def test_doctor_names_a_receiver_that_cannot_work(settings, monkeypatch):
     typo, url = dict(examine(["notifications"]))["notifications"]
     assert "receiver 2 (mail): it is neither" in typo.problem
     assert "sekali[notify]" in url.problem
+
+
+@pytest.mark.parametrize(
+    ("value", "wrong"),
+    [
+        ("a@example.com, b@example.com slack://a/s3cr3t", []),
+        ("a@example.com; b@example.com", [1]),
+        ("a@example.com;slack://a/s3cr3t", [1]),
+        (["a@example.com", "b@example.com, c@example.com", "ops"], [2, 3]),
+    ],
+)
+def test_a_check_names_each_entry_that_is_no_address(settings, value, wrong):
+    settings.SEKALI_NOTIFY = value
+    found = [each for each in checks.run_checks(tags=["operations"]) if "NOTIFY" in each.msg]
+    why = "it is neither a mail address nor a URL"
+    assert [(each.id, each.msg) for each in found] == [
+        ("operations.W019", f"SEKALI_NOTIFY cannot notify receiver {number} (mail): {why}.")
+        for number in wrong
+    ]
 
 
 def test_a_receiver_is_not_blamed_for_a_message_that_is_no_longer_owed(mail_task):
