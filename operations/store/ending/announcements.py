@@ -7,7 +7,7 @@ A call needs an announcement if it has ended without a worker reporting that to 
     unannounced ──reserve──▶ announcing ──finish──▶ announced
          │  ▲                    │                      ▲
          │  └──────release───────┘                      │
-         └──────────────────revoke──────────────────────┘
+         └───────────────────take───────────────────────┘
 
 An announcement runs the project's code, so no transaction can lock the row meanwhile. The row is
 reserved by a ``sent_at`` in the future instead.
@@ -16,7 +16,7 @@ reserved by a ``sent_at`` in the future instead.
 import json
 import uuid
 from collections.abc import Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from django.db import transaction
 
@@ -62,7 +62,8 @@ SET sent_at = statement_timestamp() + make_interval(secs => %(length)s),
     announced = CASE WHEN last_sent > finished_at THEN true END
 FROM (
     SELECT sent_at AS last_sent FROM operations_operation
-    WHERE id = %(id)s AND ({_IS_UNANNOUNCED}) IS TRUE FOR NO KEY UPDATE SKIP LOCKED
+    WHERE id = %(id)s AND ({_IS_UNANNOUNCED} AND state = COALESCE(%(state)s, state)) IS TRUE
+    FOR NO KEY UPDATE SKIP LOCKED
 ) AS free
 WHERE id = %(id)s
 RETURNING id, kind, state, error, payload, attempts, epoch, captured, scope, sent_at, last_sent,
@@ -76,12 +77,12 @@ RETURNING id, kind, state, error, payload, attempts, epoch, captured, scope, sen
 """
 
 
-def reserve(id: uuid.UUID) -> Row | None:
+def reserve(id: uuid.UUID, *, state: str | None = None) -> Row | None:
     """Reserve a call for ``SEKALI_CLAIM_TTL`` seconds, and return its row for the announcement.
 
-    Return None if another process was faster.
+    Return None if another process was faster, or if the call is not in the given ``state``.
     """
-    return fetch_one(_RESERVE, {"id": id, "length": conf.SEKALI_CLAIM_TTL})
+    return fetch_one(_RESERVE, {"id": id, "state": state, "length": conf.SEKALI_CLAIM_TTL})
 
 
 #: Ends a process's reservation to tell Celery that a call has ended. The statement does nothing if
@@ -137,15 +138,14 @@ _TERMINATED = {
 }
 
 
-class Revoked(NamedTuple):
-    #: The resource of the call, if it was cancelled just now.
-    resources: list[str]
-    #: True if this worker must announce the cancellation, because no other process has.
-    is_news: bool
+def revoke(
+    id: uuid.UUID, *, epoch: int, claimed_by: str, expired: bool, is_reported: bool = False
+) -> list[str]:
+    """Cancel a call whose message a worker has discarded, or whose task it has terminated.
 
-
-def revoke(id: uuid.UUID, *, epoch: int, claimed_by: str, expired: bool) -> Revoked:
-    """Cancel a call whose message a worker has discarded, or whose task it has terminated."""
+    :param is_reported: the worker tells Celery in any case, so the call needs no announcement
+    :returns: the resource of the call, if it was cancelled just now
+    """
     message: dict[str, Any] = {"id": id, "epoch": epoch, "claimed_by": claimed_by}
     why = operation_errors.of_expiry() if expired else operation_errors.of_revocation()
     if epoch:  # the message is not for the call's first attempt
@@ -155,4 +155,6 @@ def revoke(id: uuid.UUID, *, epoch: int, claimed_by: str, expired: bool) -> Revo
         if execute(_NOTE_TERMINATION, message):
             why |= _TERMINATED
         rows = cancellation.cancel_where(_IS_OF_MESSAGE, error=json.dumps(why), **message)
-        return Revoked([row["resource"] for row in rows], take(id, "cancelled"))
+        if is_reported:
+            take(id, "cancelled")
+        return [row["resource"] for row in rows]

@@ -1,18 +1,27 @@
-"""The dispatcher runs the project's receivers and error callbacks once, outside any transaction."""
+"""An ending reaches the project's receivers and error callbacks once, outside any transaction."""
 
+from collections import deque
+from contextlib import nullcontext
 from unittest import mock
 
 import pytest
 from celery import signals
+from celery.worker import state
+from celery.worker.request import Request
 from django.db import close_old_connections, connection
 from django.db.models.functions import Now
 
 from operations.celery.dispatcher import endings
+from operations.celery.main import writes
+from operations.celery.main.requests import StoredRequest
 from operations.celery.tasks import declaration
 from operations.models import Operation
 from operations.store.claiming import claims
+from operations.store.database import DatabaseUnavailable
 from operations.store.ending import announcements, rescue
+from operations.store.waiting import delivery, expiry
 from tests.operations.celery.tasks import declare
+from tests.operations.celery.tasks.echo_app import take
 
 
 class Killed(BaseException):
@@ -36,7 +45,7 @@ def announce():
 
 
 def let_the_reservation_expire():
-    Operation.objects.filter(state="dead").update(sent_at=Now())
+    Operation.objects.filter(state__in=["dead", "cancelled"]).update(sent_at=Now())
 
 
 @pytest.mark.parametrize("name", ["task_failure", "task_revoked"])
@@ -98,3 +107,79 @@ def test_a_backend_that_is_down_is_told_later(echo):
     assert result.state == "PENDING"
     announce()
     assert result.state == "FAILURE"
+
+
+@pytest.fixture
+def revocations(monkeypatch):
+    monkeypatch.setattr(writes, "waiting", deque())
+    seen = []
+
+    def receiver(request, expired, **_):
+        seen.append((request.id, expired))
+
+    signals.task_revoked.connect(receiver)
+    yield seen
+    signals.task_revoked.disconnect(receiver)
+    state.revoked.clear()
+
+
+def expired_request(task):
+    """Return the worker's request for a call that has expired since its message was sent."""
+    task.delay(1)
+    (message,) = take(task.app)
+    message.headers["expires"] = past = "2020-01-01T00:00:00+00:00"
+    row = Operation.objects.get()
+    row.payload["celery"]["expires"] = past
+    Operation.objects.update(expires_at=past, payload=row.payload)
+    cls = type("Request", (StoredRequest, Request), {})
+    return cls(message, app=task.app, task=task, on_ack=mock.Mock())
+
+
+def outage():
+    return mock.patch.object(delivery, "find", side_effect=DatabaseUnavailable)
+
+
+@pytest.mark.parametrize("first", [writes.catch_up, expiry.expire], ids=["worker", "dispatcher"])
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_an_expiry_is_announced_once_whoever_stores_it(echo, revocations, is_outage, first):
+    request = expired_request(echo)
+    with outage() if is_outage else nullcontext():
+        assert request.revoked()
+    assert request.acknowledged
+    assert len(revocations) == (not is_outage)
+    for step in (first, announce, writes.catch_up, let_the_reservation_expire, announce):
+        step()
+    assert revocations == [(request.id, True)]
+    assert echo.AsyncResult(request.id).state == "REVOKED"
+
+
+def test_an_expiry_is_announced_if_the_outage_has_lost_the_row(echo, revocations):
+    request = expired_request(echo)
+    Operation.objects.all().delete()
+    with outage():
+        assert request.revoked()
+    writes.catch_up()
+    announce()
+    assert revocations == [(request.id, True)]
+
+
+def test_the_dispatcher_announces_an_expiry_that_the_worker_could_not(echo, revocations):
+    request = expired_request(echo)
+    down = mock.patch.object(echo.backend, "mark_as_revoked", side_effect=OSError)
+    with down, pytest.raises(OSError):  # noqa: PT011
+        request.revoked()
+    let_the_reservation_expire()
+    announce()
+    assert revocations == [(request.id, True)]
+
+
+@pytest.mark.parametrize("is_outage", [False, True])
+def test_an_expired_copy_of_a_message_does_not_revoke_a_dead_call(echo, revocations, is_outage):
+    request = expired_request(echo)
+    Operation.objects.update(expires_at=None)
+    lose()
+    with outage() if is_outage else nullcontext():
+        assert request.revoked()
+    writes.catch_up()
+    announce()
+    assert (revocations, echo.AsyncResult(request.id).state) == ([], "FAILURE")
