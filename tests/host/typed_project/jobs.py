@@ -24,6 +24,17 @@ def price(sku: str, currency: str = "EUR") -> int:
     return len(sku + currency)
 
 
+@cached(ttl=60)
+async def rate(currency: str) -> float:
+    return len(currency) / 2
+
+
+async def refresh_rate() -> None:
+    await rate.ainvalidate("EUR")
+    await price.ainvalidate_all()
+    assert_type(await rate("EUR"), float)
+
+
 STOCK = CacheEntry("stock", key="{sku}", load=load_stock, ttl=600, tolerates=600, source="Product")
 SUPPLIER = Dependency("supplier", connect_timeout=2, total_timeout=10)
 

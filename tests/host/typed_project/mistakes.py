@@ -17,6 +17,7 @@ remind.delay("7")  # reportArgumentType
 poll_feed("7")  # reportArgumentType
 price(7)  # reportArgumentType
 price.invalidate()  # reportCallIssue
+price.ainvalidate("pen")  # reportUnusedCoroutine
 add_points.enqueue(7, points="many")  # reportArgumentType
 
 idempotent(requierd=True)  # reportCallIssue
