@@ -208,12 +208,17 @@ def test_a_counted_error_names_its_service_and_gets_no_more_retries(jobs, courie
         with bank.call():
             httpx.Response(status, request=httpx.Request("GET", "/")).raise_for_status()
 
+    @jobs.declare(**options)
+    def pay_uncounted():
+        httpx.Response(503, request=httpx.Request("GET", "/")).raise_for_status()
+
     failed, rejected = jobs.call(pay, 503), jobs.call(pay, 401)
+    uncounted = jobs.call(pay_uncounted)
     testing.drain(skip_waits=True, raise_errors=False)
     letter = DeadLetter.objects.get(operation=failed)
     assert (letter.category, letter.dependency) == ("dependency", "bank")
     assert DeadLetter.objects.get(operation=rejected).dependency == ""
-    assert fresh(failed).attempts == fresh(rejected).attempts
+    assert fresh(failed).attempts == fresh(uncounted).attempts
     assert [result for *_, result in history.calls_of(rejected.history.first())] == ["rejected"]
 
 

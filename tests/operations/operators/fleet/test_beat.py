@@ -17,16 +17,19 @@ from django.db import ProgrammingError
 from django.db.models.functions import Now
 from sentry_sdk.integrations.celery.beat import _apply_crons_data_to_schedule_entry
 
-from operations import DatabaseUnavailable
+from operations import DatabaseUnavailable, testing
 from operations.calling.submission import Submission
 from operations.celery.beat import entries, process, ticks
 from operations.celery.caller import inserting
 from operations.celery.calls.publishing import Ticket
 from operations.celery.main import consuming, writes
 from operations.celery.main.verdicts import Verdict
-from operations.models import Operation
+from operations.formats.celery_kinds import NEXT_TICK
+from operations.models import DeadLetter, Operation
 from operations.models.node import BeatEntry
+from operations.operators.dead_letters.no_retry import why_no_retry
 from operations.store.controls import kind_controls
+from operations.store.ended import dead_letters
 from tests.lab.accepting import operator
 from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.bulk_runs import command
@@ -148,6 +151,58 @@ def test_a_call_that_joins_another_is_logged(app, caplog):
         start_beat(app, YEARLY, YEAR)
     [line] = [each for each in caplog.records if each.msg.startswith("beat_call_joined")]
     assert (line.entry, line.joined) == ("report", Operation.objects.get().task_id)
+
+
+@pytest.fixture
+def poll(app, settings):
+    """A task that is safe to repeat, whose first retry would come after two hours."""
+    settings.SEKALI_RETRY_BACKOFF = (7200,)
+
+    def poll():
+        raise ConnectionError
+
+    return declare(app, poll, name="shop.poll", sekali={"rerun_lost": True})
+
+
+IN_SIX_MONTHS = crontab(0, 0, day_of_month=1, month_of_year=(datetime.now(UTC).month + 5) % 12 + 1)
+
+
+@pytest.mark.parametrize(
+    ("when", "state"),
+    [
+        (YEAR, "pending"),
+        (IN_SIX_MONTHS, "pending"),
+        (timedelta(hours=1), "dead"),
+        (crontab(0), "dead"),
+    ],
+)
+def test_no_default_retry_comes_after_the_next_tick_of_two_beats(app, poll, when, state):
+    for years in (1, 2):
+        start_beat(app, when, years * YEAR, task=poll.name)
+    testing.drain(raise_errors=False)
+    assert set(Operation.objects.values_list("state", flat=True)) == {state}
+    assert Operation.objects.count() == 1 or state == "dead"  # an hour may have ended meanwhile
+
+
+def test_a_replay_and_a_copy_ignore_the_old_tick(app, poll):
+    start_beat(app, timedelta(hours=1), YEAR, task=poll.name)
+    testing.drain(raise_errors=False)
+    letter = DeadLetter.objects.get()
+    assert "after beat's next call" in why_no_retry(letter)
+    assert dead_letters.replay(letter.pk, by=None, reason="It is back.")
+    testing.drain()
+    assert Operation.objects.get().history.latest("epoch").outcome == "retry"
+    command("calls", "cancel", letter.operation_id, "--reason=test")
+    command("calls", "run-again", letter.operation_id, "--reason=test")
+    testing.drain()
+    assert Operation.objects.exclude(pk=letter.operation_id).get().history.get().outcome == "retry"
+
+
+def test_the_calls_of_other_tasks_get_no_header_for_the_next_tick(app, poll):
+    for task in "shop.mail", poll.name:
+        start_beat(app, YEARLY, YEAR, task=task)
+    calls = Operation.objects.order_by("seq")
+    assert [NEXT_TICK in each.payload["celery"] for each in calls] == [False, True]
 
 
 def test_a_beat_never_joins_its_own_call(app, monkeypatch):
@@ -506,6 +561,46 @@ def test_restarts_of_django_celery_beat_do_not_put_off_a_first_call(site):
     first, restarted, switched_off, switched_on, has_run = after_restarts(site, code)
     assert has_run < first == restarted < switched_on
     assert switched_off is None
+
+
+def test_no_default_retry_comes_after_the_next_tick_of_django_celery_beat(site):
+    """A one-off entry has no next tick."""
+    site.env["SEKALI_RETRY_BACKOFF"] = "7200"
+    code = """
+        from django_celery_beat.models import ClockedSchedule, CrontabSchedule, IntervalSchedule
+        from django.utils import timezone
+        from operations import testing
+
+        @current_app.task(name="poll", sekali={"rerun_lost": True})
+        def poll():
+            raise ConnectionError
+
+        current_app.conf.beat_schedule, long_ago = {}, "2020-01-01T00:00Z"
+        hourly = IntervalSchedule.objects.create(every=1, period="hours")
+        clocked = ClockedSchedule.objects.create(clocked_time=long_ago)
+        far_month = (timezone.now().month + 5) % 12 + 1
+        yearly = dict(minute=0, hour=0, day_of_month=1, month_of_year=far_month)
+        for name, when in dict(
+            interval=dict(interval=hourly),
+            once=dict(interval=hourly, one_off=True),
+            clocked=dict(clocked=clocked, one_off=True),
+            hourly=dict(crontab=CrontabSchedule.objects.create(minute=0, timezone="Asia/Tokyo")),
+            yearly=dict(crontab=CrontabSchedule.objects.create(**yearly, timezone="Asia/Tokyo")),
+        ).items():
+            PeriodicTask.objects.create(name=name, task="poll", queue=name, **when)
+        PeriodicTask.objects.update(last_run_at=long_ago)
+        for _ in range(2):
+            scheduler = DatabaseScheduler(current_app)
+            process.Diary(scheduler)
+            for row in PeriodicTask.objects.all():
+                scheduler.reserve(entry := scheduler.Entry(row, app=current_app))
+                scheduler.apply_entry(entry)
+                scheduler._dirty.clear()  # the other beat doesn't learn of the call
+        testing.drain(raise_errors=False)
+        seen = dict(Operation.objects.values_list("queue", "state"))
+    """
+    waiting = dict.fromkeys(["once", "clocked", "yearly"], "pending")
+    assert after_restarts(site, code) == waiting | {"interval": "dead", "hourly": "dead"}
 
 
 @pytest.mark.release
