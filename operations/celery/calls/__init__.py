@@ -6,6 +6,7 @@ it. This package imports no other part of ``operations.celery``.
 - The call's contents: ``message``, ``codec``, ``arguments`` and ``hiding``. The stored keys are in
   ``operations.formats.stored_call``, since the core reads them too.
 - The call's canvas: ``signatures``, ``canvas_position`` and ``errbacks``.
+- A failed call's exception, in another process: ``rebuilt_errors``.
 - The way through the broker: ``routes``, ``addresses``, ``connections``, ``publishing``,
   ``plain_workers``, ``refusals`` and ``receipts``.
 - The running attempt: ``running``, and ``own_connection`` for Sekali's statements during it.

@@ -3,6 +3,8 @@
 ``tests/host/test_supported_versions.py`` repeats this on Celery 5.6.
 """
 
+import json
+
 import pytest
 from celery import chord
 from celery.exceptions import ChordError
@@ -122,6 +124,60 @@ def test_an_errback_whose_serializer_cannot_carry_the_failure_still_runs(child):
     with pytest.warns(RuntimeWarning, match="alert is called inline"):
         work(child)
     assert list(told[0][0].args) == [{1, 2}]
+
+
+@pytest.mark.parametrize(
+    ("added", "seen"), [("ch_1", {"pk": 1, "charge": "ch_1"}), (Group(), {"pk": 1})]
+)
+def test_an_errback_is_a_call_whatever_the_task_has_added_to_an_argument(child, added, seen):
+    def pay(order):
+        order["charge"] = added
+        raise KeyError
+
+    alert, told = listening(child.app, sekali=ATOMIC)
+    declare(child.app, pay, name="pay").apply_async([{"pk": 1}], link_error=alert.s())
+    work(child)
+    assert (states(), told[0][0].args) == ([("pay", "dead"), ("alert", "done")], [seen])
+
+
+class Declined(Exception):
+    def __init__(self, status, reason):
+        super().__init__(reason)
+        self.status = status
+
+    def __reduce__(self):
+        return Declined, (self.status, *self.args)
+
+    def __str__(self):
+        return f"{self.status} {self.args[0]}"
+
+
+class OutOfStock(Exception):
+    def __init__(self, product):
+        super().__init__(f"no {product} left")
+
+
+@pytest.mark.parametrize(
+    "raised",
+    [
+        json.JSONDecodeError("Expecting value", "<html>", 0),
+        Declined(402, "no funds"),
+        OutOfStock("tea"),
+        Group.DoesNotExist("gone"),
+        Exception("plain"),
+    ],
+    ids=lambda error: type(error).__name__,
+)
+def test_a_stored_errbacks_error_keeps_its_class_and_can_be_printed(child, raised):
+    def fetch():
+        raise raised
+
+    alert, told = listening(child.app, sekali=ATOMIC)
+    declare(child.app, fetch, name="fetch").apply_async(link_error=alert.s())
+    work(child)
+    ((_, error, _),) = told
+    assert isinstance(error, type(raised))
+    assert (repr(error), str(error)) == (repr(raised), raised.args[0])
 
 
 def test_the_errback_of_a_chord_is_a_call_too(tasks):
