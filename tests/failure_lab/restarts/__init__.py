@@ -1,1 +1,1 @@
-"""A project with ordinary tasks: none is atomic or retries, and all are safe to repeat."""
+"""A project with ordinary tasks that are safe to repeat, for restarts of PostgreSQL."""
