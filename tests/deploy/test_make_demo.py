@@ -73,7 +73,7 @@ def assert_story_of_tasks(output):
     before, meanwhile, after = map(int, re.findall(r"(\d+) pieces", cache.replace(",", "")))
     assert (meanwhile, after) == (before, before + 5)
     assert linked_call(cache).result == {"delivered": 5}
-    assert "dead after 5 attempts" in dead
+    assert "dead after 4 attempts" in dead
     assert "Flower counts 1 dead letter." in dead
 
 

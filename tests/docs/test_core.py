@@ -13,6 +13,7 @@ IMPORTS = {
     "locks.LeaseLost",
     "locks.cache.cached",
     "locks.leased",
+    "operations.DependencyError",
     "operations.Refused",
     "operations.api.idempotent",
     "operations.celery.make_durable",

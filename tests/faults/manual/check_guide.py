@@ -32,7 +32,8 @@ def test_tasks():
 def test_retries():
     Group.objects.create(name="support")
     response = httpx.Response(200, json={"status": "sent"}, request=httpx.Request("GET", "/"))
-    with mock.patch("httpx.get", return_value=response):
+    with mock.patch("httpx.get", return_value=response), mock.patch("httpx.post"):
+        retries.tasks.book_pickup.delay("P-7")
         retries.tasks.track.delay("P-7")
         retries.tasks.count_members.delay("support")
         drain()

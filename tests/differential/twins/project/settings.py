@@ -32,3 +32,4 @@ LOGGING = {
 if USES_SEKALI:
     INSTALLED_APPS += ["operations", "locks"]
     MIDDLEWARE = ["operations.http.busy.BusyMiddleware"]
+    SEKALI_RETRY_BACKOFF = [0.5]  # the mean delay of the plain twins
