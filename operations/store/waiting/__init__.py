@@ -9,5 +9,6 @@
 - ``unknown_kinds`` lets a call wait for a deploy, if no process knows its task or operation.
 - ``undeliverable`` makes a dead letter of a call that cannot be delivered to a worker.
 - ``expiry`` cancels a call that has not started by its deadline.
+- ``moving`` gives Celery calls another queue, at an operator's request.
 - ``handing_back`` leaves a delayed call to plain Celery.
 """

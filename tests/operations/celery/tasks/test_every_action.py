@@ -2,12 +2,13 @@
 
 import json
 import re
+from contextlib import contextmanager
 from datetime import timedelta
 from html import unescape
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db import transaction
+from django.db import connection, transaction
 from django.db.models.functions import Now
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -34,6 +35,7 @@ from tests.operations.celery.tasks.bulk_runs import (
     states,
     task,
 )
+from tests.operations.celery.tasks.tenancy import Tenant, tenant
 from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import CARE, LETTERS, RUNS, read
 from tests.operations.running.attempts.running import elsewhere
@@ -113,6 +115,54 @@ def test_a_router_gets_the_arguments_and_an_uncertain_route_stays(deliver):
     deliver.app.conf.task_routes = [lambda _name, args, *_, **__: dict(by_event[args[1]])]
     queues = [queue for queue, *_ in next_messages(deliver, "dead")]
     assert queues == ["large", "pdf", *["celery"] * 4]
+
+
+@pytest.mark.parametrize(("state", "customer"), [("dead", 1), ("done", 3)])
+@pytest.mark.parametrize("options", [{}, {"headers": {"to": "eu"}, "priority": 3}])
+def test_a_router_sees_what_the_caller_showed_it(deliver, settings, state, customer, options):
+    def router(_name, _args, _kwargs, options, **_):
+        given = {name: options.get(name) for name in ("headers", "priority")}
+        seen.extend([given] if tenant.get() else [])
+        return {"queue": f"for-{tenant.get()}"}
+
+    settings.SEKALI_MIDDLEWARE, seen = [f"{Tenant.__module__}.Tenant"], []
+    deliver.app.conf.task_routes = [router]
+    deliver.app.amqp.router = deliver.app.amqp.Router()
+    with tenant.set("north"):
+        deliver.apply_async([customer], **options)
+    by_caller = seen[-1]
+    testing.drain(raise_errors=False), seen.clear()
+    assert [queue for queue, *_ in next_messages(deliver, state)] == ["for-north"]
+    assert seen == [by_caller]
+
+
+class Unreliable:
+    """Middleware that leaves a setting behind, and whose query fails for the tenant south."""
+
+    capture = staticmethod(tenant.get)
+
+    @contextmanager
+    def around(self, _claim, captured):
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "SET shop.tenant = %s; SELECT 1 / %s", [captured, int(captured != "south")]
+            )
+        yield
+
+
+def test_routing_in_a_tenant_leaves_the_operators_connection_as_it_was(deliver, settings, caplog):
+    for _ in range(2):
+        deliver.delay(1)
+    testing.drain(raise_errors=False)
+    settings.SEKALI_MIDDLEWARE = [f"{__name__}.Unreliable"]
+    for row, name in zip(Operation.objects.order_by("seq"), ("north", "south"), strict=True):
+        Operation.objects.filter(pk=row.pk).update(captured={"Unreliable": name})
+    deliver.app.conf.task_routes = [lambda *_, **__: {"queue": "large"}]
+    assert [queue for queue, *_ in next_messages(deliver, "dead")] == ["large", "celery"]
+    assert "route_not_renewed" in caplog.text
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT current_setting('shop.tenant', true)")
+        assert not cursor.fetchone()[0]
 
 
 def test_an_edited_call_is_routed_by_its_new_arguments(deliver):
