@@ -23,10 +23,11 @@ from operations.errors import BadPayload, ClaimLost, NotReady
 from operations.formats.choices import Outcome, State
 from operations.models import Attempt, Operation
 from operations.observability import tracebacks
+from operations.observability.process_exits import stops_process
 from operations.observability.redaction import HIDDEN
 from operations.observability.stored_text import TRACEBACK_LIMIT, storable
 from operations.running.attempts.claim import Claim
-from operations.running.attempts.endings import ending_of, stops_process
+from operations.running.attempts.endings import ending_of
 from operations.store.database import patiently
 from operations.store.ending.ending_types import Dead, Refusal
 from sekali.annotations import signature_of

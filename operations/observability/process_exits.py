@@ -48,3 +48,12 @@ def code_in(error: BaseException) -> int | None:
     if found is None:
         return None
     return -int(found[2]) if found[1] == "signal" else int(found[2])
+
+
+def stops_process(error: BaseException) -> bool:
+    """Return whether ``error`` is the ``SystemExit`` with which a worker stops this process.
+
+    The worker's main process then gives the claim back.
+    """
+    # Celery's pool turns a signal into sys.exit(number - 256).
+    return isinstance(error, SystemExit) and error.code in range(-255, signal.NSIG - 256)

@@ -3,6 +3,7 @@
 Each test fails if the library renames one.
 """
 
+import asyncio
 import inspect
 import io
 from unittest import mock
@@ -19,6 +20,7 @@ from operations.celery.calls import arguments
 from operations.dependencies import http_client
 from operations.http import view_writes
 from operations.http.idempotency import content
+from operations.running.attempts import abandoned
 from operations.store.database import forks
 from tests.lab.closed_port import CLOSED_PORT
 
@@ -80,3 +82,21 @@ def test_psycopg_waits_with_a_list_of_interruptions():
     assert "_INTERRUPTED" in inspect.unwrap(psycopg.Connection.wait).__code__.co_names
     others = set(psycopg.connection._INTERRUPTED) - {SoftTimeLimitExceeded}
     assert others == {KeyboardInterrupt, SystemExit}
+
+
+@pytest.mark.parametrize(
+    ("combine", "name"),
+    [
+        (asyncio.gather, abandoned._GATHER),
+        (lambda future: asyncio.as_completed([future]), abandoned._AS_COMPLETED),
+    ],
+)
+def test_asyncio_gives_a_future_the_callback_that_sekali_looks_for(combine, name):
+    async def look():
+        combined = combine(future := asyncio.Future())
+        ((callback, _context),) = future._callbacks
+        assert callback.__qualname__ == name
+        if combine is asyncio.gather:
+            assert inspect.getclosurevars(callback).nonlocals["outer"] is combined
+
+    asyncio.run(look())

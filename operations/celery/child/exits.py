@@ -10,7 +10,7 @@ from celery.worker import state
 
 from operations.celery.calls.running import Run
 from operations.celery.child.session import is_prefork
-from operations.running.attempts.endings import stops_process
+from operations.observability.process_exits import stops_process
 
 
 class TaskExit(SystemExit):

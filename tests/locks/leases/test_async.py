@@ -1,12 +1,17 @@
 """Leases in coroutines."""
 
 import asyncio
+import threading
+from unittest.mock import AsyncMock
 
 import pytest
+from asgiref.sync import sync_to_async
+from django.core.handlers.asgi import ASGIHandler
+from django.urls import path
 
 from locks import Lease, LeaseHeld, LeaseLost
 from locks.leases import side_thread
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = pytest.mark.usefixtures("store")
 
@@ -68,4 +73,44 @@ def test_a_task_that_is_cancelled_while_it_waits_keeps_no_lease():
     with Lease("a", ttl=600):
         asyncio.run(main())
     wait_until(lambda: waiter.fence and not waiter.held)
+    assert is_free("a")
+
+
+@pytest.mark.parametrize("is_guarded", [True, False])
+def test_a_dropped_request_keeps_its_lease_while_its_plain_function_runs(
+    settings, monkeypatch, is_guarded
+):
+    has_begun, has_ended, seen = threading.Event(), threading.Event(), []
+
+    def check_out():
+        has_begun.set()
+        has_ended.wait(0.3 if is_guarded else PATIENCE)
+        seen.append(is_free("a"))
+
+    async def view(_request):
+        try:
+            async with Lease("a", ttl=600):
+                await sync_to_async(check_out)()
+        finally:
+            has_ended.set()
+
+    async def drop_request():
+        events = asyncio.Queue()
+        events.put_nowait({"type": "http.request"})
+        scope = {
+            "type": "http",
+            "method": "GET",
+            "path": "/",
+            "headers": [(b"host", b"testserver")],
+        }
+        request = asyncio.create_task(ASGIHandler()(scope, events.get, AsyncMock()))
+        await asyncio.to_thread(has_begun.wait, PATIENCE)
+        events.put_nowait({"type": "http.disconnect"})
+        await request
+
+    if not is_guarded:
+        monkeypatch.setattr("locks.leases.lease.sync_to_async", lambda _: AsyncMock())
+    settings.ROOT_URLCONF, settings.MIDDLEWARE = (path("", view),), []
+    asyncio.run(drop_request())
+    assert wait_until(lambda: seen) == [not is_guarded]
     assert is_free("a")

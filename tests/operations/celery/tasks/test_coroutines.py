@@ -3,8 +3,10 @@
 import asyncio
 import threading
 from contextlib import closing, suppress
+from functools import partial
 from unittest.mock import MagicMock, Mock
 
+import httpx
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from celery import current_task, exceptions, group
@@ -25,6 +27,7 @@ from operations.models import DeadLetter, Operation
 from operations.running.attempts import event_loop
 from operations.store.database import left_loop
 from operations.testing import drain
+from tests.docs.pages import blocks, read
 from tests.lab.waiting import PATIENCE
 from tests.locks.leases.holding import elsewhere
 from tests.operations.celery.tasks import declare
@@ -143,6 +146,30 @@ def test_a_retry_leaves_a_task_group(app):
         return self.request.retries
 
     assert outcome(declare(app, whole, bind=True).delay()) == 1
+
+
+def test_the_manuals_task_cancels_its_other_requests_and_is_retried(app_with_db):
+    events = []
+
+    async def respond(request):
+        if request.url.path == "/down" and not events:
+            raise httpx.ConnectError("refused")
+        try:
+            await asyncio.sleep(0 if events else PATIENCE)
+        except asyncio.CancelledError:
+            events.append("cancelled")
+            raise
+        events.append(request.url.path)
+        return httpx.Response(200)
+
+    ((_, _, code),) = blocks(read("topics/celery").partition("## Async code")[2].split("\n## ")[0])
+    shared_task = partial(app_with_db.task, name="warm_up", shared=False, lazy=False)
+    names = {"__name__": "shop", "asyncio": asyncio, "httpx": httpx, "shared_task": shared_task}
+    exec(code, names)  # noqa: S102
+    names["client"] = httpx.AsyncClient(transport=httpx.MockTransport(respond))
+    names["warm_up"].delay(["http://shop.test/slow", "http://shop.test/down"])
+    drain(skip_waits=True)
+    assert (events, Operation.objects.get().state) == (["cancelled", "/slow", "/down"], "done")
 
 
 def test_a_direct_call_is_a_plain_coroutine_and_a_chain_is_awaited(app):

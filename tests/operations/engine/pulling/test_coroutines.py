@@ -62,6 +62,15 @@ def test_a_prefork_child_keeps_its_client_across_a_time_limit(stack, service):
     assert run("coroutines.steps", url=service.url).result["loop"] == first.result["loop"]
 
 
+@pytest.mark.parametrize("options", [(), ("--threads", "2")], ids=["prefork", "threads"])
+def test_an_attempt_ends_its_coroutines_which_can_clean_up(stack, options):
+    start(stack, *options, **PROJECT)
+    refused, late = run("coroutines.gathers"), run("coroutines.queries")
+    assert (refused.state, late.state) == ("failed", "dead")
+    assert DeadLetter.objects.get().error_type == "SoftTimeLimitExceeded"
+    assert Group.objects.filter(name__in=[str(refused.pk), str(late.pk)]).count() == 2
+
+
 @pytest.mark.release
 def test_fifty_jobs_share_a_loop_and_a_client_and_nothing_else(stack, service):
     worker = start(stack, "--threads", "51", "--connections", "10", **PROJECT)

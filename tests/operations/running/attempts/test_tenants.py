@@ -1,9 +1,11 @@
 """With django-tenants and no middleware, each attempt starts in the public schema."""
 
+import asyncio
 import copy
 from contextlib import nullcontext
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 from django_tenants.postgresql_backend.base import DatabaseWrapper
 
@@ -67,3 +69,21 @@ def test_the_next_job_of_a_drain_gets_its_own_row(monkeypatch, guarded, seen):
     operation("t.switch")(lambda: connection.set_schema("b")).enqueue()
     testing.drain()
     assert attempt(next_job.enqueue(counter)).result == [seen, seen]
+
+
+def test_the_helper_threads_of_a_coroutine_are_in_its_schema(monkeypatch):
+    monkeypatch.setitem(connections.settings, "default", connection.settings_dict)  # other threads
+
+    def read():
+        return Counter.objects.get().name
+
+    async def report():
+        return [await asyncio.to_thread(read), await sync_to_async(read, thread_sensitive=False)()]
+
+    @operation("t.report", atomic=False)
+    def in_schema(name: str):
+        connection.set_schema(name)
+        return report()
+
+    for name in "b", "public":
+        assert attempt(in_schema.enqueue(name)).result == [name, name], failures()

@@ -5,7 +5,9 @@ import time
 from contextlib import suppress
 
 import httpx
+from asgiref.sync import sync_to_async
 from django.contrib.auth.models import Group
+from django.db import connection
 
 from operations import Refused, operation
 
@@ -54,3 +56,27 @@ async def late(claim):
 @operation("coroutines.blocks", soft_time_limit=5, time_limit=6, max_retries=0)
 async def blocks_the_loop():
     time.sleep(1000)  # noqa: ASYNC251
+
+
+@operation("coroutines.gathers", atomic=False, max_retries=0)
+async def gathers(claim):
+    async def mail():
+        try:
+            await asyncio.Event().wait()
+        finally:
+            await asyncio.sleep(0.2)
+            await Group.objects.acreate(name=str(claim.id))
+
+    async def refuse():
+        raise Refused("asked")
+
+    await asyncio.gather(mail(), refuse())
+
+
+@operation("coroutines.queries", atomic=False, soft_time_limit=3, time_limit=100, max_retries=0)
+async def queries(claim):
+    query = sync_to_async(lambda: connection.cursor().execute("SELECT pg_sleep(1000)"))
+    try:
+        await asyncio.gather(query(), query(), return_exceptions=True)
+    finally:
+        await Group.objects.acreate(name=str(claim.id))
