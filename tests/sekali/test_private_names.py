@@ -6,11 +6,13 @@ Each test fails if the library renames one.
 import asyncio
 import inspect
 import io
+import threading
 from unittest import mock
 
 import httpx
 import psycopg
 import pytest
+from asgiref.sync import AsyncToSync, async_to_sync
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 from django.core.handlers.wsgi import WSGIRequest
@@ -76,6 +78,13 @@ def test_httpx_connects_through_network_backend():
         pytest.raises(httpx.HTTPError, match=r"^own$"),
     ):
         client.get(f"http://127.0.0.1:{CLOSED_PORT}/")
+
+
+def test_executors_has_the_thread_that_waits_in_async_to_sync():
+    async def look():
+        return await asyncio.wrap_future(AsyncToSync.executors.current.submit(threading.get_ident))
+
+    assert async_to_sync(look)() == threading.get_ident()
 
 
 def test_psycopg_waits_with_a_list_of_interruptions():

@@ -4,7 +4,7 @@
   picks the requests that may have a key.
 - ``request`` follows one such request from ``dispatch()`` to its response. Start there.
 - ``rest`` has the subclass for DRF, and ``plain`` the one for Django's own views. ``ninja``
-  connects the latter to Django Ninja.
+  connects the latter to Django Ninja, and ``bridging`` to async views.
 - ``forms`` has the subclass for an ordinary form submission, and ``script_forms`` the one for a
   form that JavaScript sends. ``senders`` tells the two apart. ``form_identity`` computes a
   submission's id, and ``form_tokens`` tells for which visitor a CSRF token or key was rendered.
