@@ -13,6 +13,7 @@ from operations.observability.readiness import tell_ready
 from operations.operators.diagnostics.checks import TAGS
 from operations.operators.diagnostics.exporter import problem_metrics
 from operations.operators.diagnostics.exporter.server import make_exporter
+from operations.operators.diagnostics.exporter.shared_count import SharedCount
 from sekali.conf import conf
 
 
@@ -30,8 +31,9 @@ class Command(ReportCommand):
                 f"Anyone could read the metrics on {host}: set SEKALI_METRICS_TOKEN, and give it "
                 "to Prometheus as 'authorization: {credentials: ...}'."
             )
+        count = SharedCount()
         try:
-            server = make_exporter(host, port)
+            server = make_exporter(host, port, count)
         except OSError as error:
             raise CommandError(f"Cannot listen on {host}:{port}: {error.strerror}.") from None
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -39,7 +41,7 @@ class Command(ReportCommand):
             # returned.
             signal.signal(number, lambda *_: threading.Thread(target=server.shutdown).start())  # noqa: TID251
         tell_ready()
-        with server, traces.unrecorded(), problem_metrics.examining():
+        with server, count, traces.unrecorded(), problem_metrics.examining(count):
             server.serve_forever()
 
 

@@ -4,7 +4,8 @@
 - ``pauses`` pauses those or queues, ``pause_set`` adds up all pauses, and ``pause_backlog`` finds
   the calls that have piled up during a pause.
 - ``load_shedding`` rejects new calls while too many wait, and ``quotas`` limits an owner.
-- ``backlog`` tells work that lacks a worker from work that is held.
+- ``backlog`` tells work that lacks a worker from work that is held, and ``backlog_routes`` finds
+  the queues of that work without a count.
 - ``workers`` lists who is working, and ``worker_tasks`` the Celery tasks that they know.
 - ``kind_names`` reads the names that operators type, and ``operation_conditions`` selects calls.
 - ``interrupted_calls`` finds the calls that are done after an attempt that never finished.

@@ -6,12 +6,12 @@ and sorting its rows then seems just as cheap, although it reads the whole backl
 
 from django.db import transaction
 
-from operations.store.database import INDEXES_ONLY, Row, execute, fetch_all
+from operations.store.database import INDEXES_ONLY, Row, deadline, execute, fetch_all
 
 
 def fetch_in_index_order(sql: str, parameters: Row) -> list[Row]:
     """Run a read-only query with a plan that sorts only where no index has the order."""
-    with transaction.atomic():
+    with deadline.unless_busy(), transaction.atomic():
         execute(f"{INDEXES_ONLY} SET LOCAL enable_sort = off", {})
         rows = fetch_all(sql, parameters)
         # Roll back to undo ``SET LOCAL``, which would otherwise last for the caller's transaction.

@@ -3,6 +3,7 @@
 =======================  =============================================================
 ``server``               answers ``/metrics``
 ``collector``            reads all sources at each scrape
+``shared_count``         counts the backlog for scrapes and checks, a large one in a thread
 ``operation_metrics``    from PostgreSQL: calls, attempts, dead letters
 ``queue_metrics``        from the broker
 ``dependency_metrics``   circuit breakers and retry budgets, from the server of the leases

@@ -9,6 +9,7 @@ from prometheus_client import CollectorRegistry, make_wsgi_app
 from prometheus_client.exposition import ThreadingWSGIServer
 
 from operations.operators.diagnostics.exporter.collector import SekaliCollector
+from operations.operators.diagnostics.exporter.shared_count import SharedCount
 from sekali.conf import conf
 
 #: Seconds after which a client that sends nothing is cut off.
@@ -22,13 +23,13 @@ class _Handler(WSGIRequestHandler):
         """Scrapes are not logged."""
 
 
-def make_exporter(host: str, port: int) -> ThreadingWSGIServer:
+def make_exporter(host: str, port: int, count: SharedCount) -> ThreadingWSGIServer:
     """Return a listening server. If ``SEKALI_METRICS_TOKEN`` is set, scrapes must send it.
 
     :raises OSError: the address is taken
     """
     registry = CollectorRegistry(auto_describe=False)
-    registry.register(SekaliCollector())
+    registry.register(SekaliCollector(count.for_scrape))
     answer = make_wsgi_app(registry)
     expected = f"Bearer {conf.METRICS_TOKEN}".encode() if conf.METRICS_TOKEN else b""
 

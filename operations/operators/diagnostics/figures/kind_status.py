@@ -1,13 +1,21 @@
 """The status of each task and operation: what operators have set, and its backlog."""
 
 from collections import defaultdict
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from datetime import datetime
 from typing import NamedTuple
 
 from operations.definitions import Kind, registry
 from operations.formats.celery_kinds import QUEUE_CONTROL
-from operations.store.controls import backlog, kind_names, pauses, worker_tasks, workers
+from operations.store.controls import (
+    backlog,
+    backlog_routes,
+    kind_names,
+    pauses,
+    worker_tasks,
+    workers,
+)
 from operations.store.controls.pause_set import PauseSet
 from operations.store.database import Row, fetch_all
 from operations.store.shared_sql import RUNNING
@@ -98,14 +106,15 @@ class _Known(NamedTuple):
     rate: str = ""
 
 
+_CONTROLS = """
+SELECT kind, accepting, paused, rate, max_running, paused_until, resume_rate,
+    shed_until > statement_timestamp() AS shedding
+FROM operations_kindcontrol
+"""
 _STORED = f"""
 SELECT * FROM (
     SELECT kind, count(*) AS running FROM operations_operation WHERE {RUNNING} GROUP BY kind
-) AS running FULL JOIN (
-    SELECT kind, accepting, paused, rate, max_running, paused_until, resume_rate,
-        shed_until > statement_timestamp() AS shedding
-    FROM operations_kindcontrol
-) AS control USING (kind) FULL JOIN (
+) AS running FULL JOIN ({_CONTROLS}) AS control USING (kind) FULL JOIN (
     SELECT kind, count(*) FILTER (WHERE asleep) AS throttled FROM operations_operation
     WHERE throttled AND finished_at IS NULL GROUP BY kind
 ) AS waiting USING (kind)
@@ -114,20 +123,57 @@ SELECT * FROM (
 
 def list_kinds() -> list[KindStatus]:
     """Return the status of each registered task and operation, then of those only workers have."""
-    stored = {
-        row["kind"]: {name: row[name] for name in row.keys() - {"kind"} if row[name] is not None}
-        for row in fetch_all(_STORED, {}, indexed=True)
-    }
-    groups = defaultdict(list)
+    groups, queues = defaultdict(list), defaultdict(set)
     for group in backlog.count():
         groups[group.kind].append(group)
-    found = PauseSet.read()
+        queues[group.kind].add(workers.place_of(group.kind, group.queue)[1])
+    return _statuses(_known(), _STORED, groups, queues)
+
+
+def named(names: Collection[str]) -> list[KindStatus]:
+    """Return the statuses of these tasks and operations, without counting the others' backlog."""
+    with backlog.counting_only(names):
+        return [kind for kind in list_kinds() if kind.kind in names]
+
+
+def controls_of(names: Collection[str]) -> list[KindStatus]:
+    """Return statuses that have only the controls and pauses. All counts and ages are zero.
+
+    :param names: tasks, operations, or the controls of queues, which stand for all declared there
+    """
+    known = [
+        kind for kind in _known() if not {kind.name, QUEUE_CONTROL + kind.queue}.isdisjoint(names)
+    ]
+    # Read a task's calls only if they could be routed to a paused queue other than its own.
+    paused = pauses.of_queues().keys()
+    routed = [kind.name for kind in known if kind.is_task and paused - {kind.queue}]
+    return _statuses(known, _CONTROLS, defaultdict(list), backlog_routes.of_tasks(routed))
+
+
+def _known() -> list[_Known]:
     known = [
         _Known(kind.name, kind.queue, kind.critical, bool(kind.task), _rate_of(kind))
         for kind in registry.kinds()
     ]
-    known += [_Known(name, queue) for name, queue in worker_tasks.kinds().items()]
-    return [_status(kind, groups[kind.name], stored.get(kind.name, {}), found) for kind in known]
+    return known + [_Known(name, queue) for name, queue in worker_tasks.kinds().items()]
+
+
+def _statuses(
+    known: list[_Known],
+    sql: str,
+    groups: defaultdict[str, list[backlog.Group]],
+    queues: defaultdict[str, set[str]],
+) -> list[KindStatus]:
+    """Build the statuses from the rows of ``sql``, and from each task's groups and queues."""
+    stored = {
+        row["kind"]: {name: row[name] for name in row.keys() - {"kind"} if row[name] is not None}
+        for row in fetch_all(sql, {}, indexed=True)
+    }
+    found = PauseSet.read()
+    return [
+        _status(kind, groups[kind.name], queues[kind.name], stored.get(kind.name, {}), found)
+        for kind in known
+    ]
 
 
 #: Counts the calls that are scheduled, throttled or suspended. There may be millions of scheduled
@@ -158,11 +204,12 @@ def _rate_of(kind: Kind) -> str:
     return kind.rate and (f"{rate} for each key" if kind.rate_key else rate)
 
 
-def _status(kind: _Known, groups: list[backlog.Group], stored: Row, found: PauseSet) -> KindStatus:
+def _status(
+    kind: _Known, groups: list[backlog.Group], queues: set[str], stored: Row, found: PauseSet
+) -> KindStatus:
     held, controls = backlog.held(groups), [kind.name]
     if kind.is_task:
-        queues = {kind.queue, *(workers.place_of(kind.name, each.queue)[1] for each in groups)}
-        controls += [QUEUE_CONTROL + queue for queue in queues]
+        controls += [QUEUE_CONTROL + queue for queue in {kind.queue, *queues}]
     return KindStatus(
         kind.name,
         kind.queue,

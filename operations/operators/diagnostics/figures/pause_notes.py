@@ -1,13 +1,12 @@
 """The notes that ``sekali tasks`` and the admin show when an operator pauses or resumes."""
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 
 from django.utils.text import Truncator
 
 from operations.celery.beat import entries as beat
 from operations.definitions import registry
 from operations.formats import celery_kinds
-from operations.formats.celery_kinds import QUEUE_CONTROL
 from operations.models import Pause
 from operations.operators.diagnostics.figures.kind_status import KindStatus
 from operations.store.accepting import deployments
@@ -15,20 +14,11 @@ from operations.store.controls import kind_names, pauses, workers
 from operations.store.controls.pause_set import ALL, PauseSet, is_all
 
 
-def concerned(names: Collection[str], kinds: Iterable[KindStatus]) -> list[KindStatus]:
-    """Return the statuses of the tasks and operations that ``names`` covers, also by queue."""
-    return [
-        kind
-        for kind in kinds
-        if kind.is_listed and not {kind.kind, QUEUE_CONTROL + kind.queue}.isdisjoint(names)
-    ]
-
-
 def holders(kinds: Collection[KindStatus]) -> Iterator[str]:
     """Yield a sentence for each pause that holds some of these tasks and operations."""
     for pause in PauseSet.read().pauses.values():
         name = pauses.name_of(pause)
-        held = [kind_names.label(kind.kind) for kind in kinds if name in kind.paused_by]
+        held = [kind_names.label(k.kind) for k in kinds if k.is_listed and name in k.paused_by]
         if held and pause.paused:
             listed = Truncator(", ".join(held)).words(10)
             yield f"The pause of {name} holds {listed}{_end_and_reason(pause)}"
@@ -74,6 +64,11 @@ def before_resume(kinds: Collection[str]) -> list[str]:
         for pause in found
         if pause and not pause.paused
     ]
+
+
+def called_by_beat() -> set[str]:
+    """Return the ``kind`` of each task that has an entry in beat's schedule."""
+    return {celery_kinds.of_task(entry.task) for entry in beat.entries()}
 
 
 def fed_by_beat(kinds: Collection[KindStatus]) -> Iterator[str]:

@@ -15,6 +15,7 @@ from operations.operators.diagnostics.doctor.examination import CHECKS, Check
 from operations.operators.diagnostics.doctor.kinds import KindHealth
 from operations.operators.diagnostics.exporter import operation_metrics, problem_metrics
 from operations.operators.diagnostics.exporter.collector import SekaliCollector
+from operations.operators.diagnostics.exporter.shared_count import SharedCount
 from operations.store.waiting import unknown_kinds
 from tests.lab.accepting import backlog
 from tests.lab.waiting import PATIENCE, wait_until
@@ -63,7 +64,7 @@ def scrape(metric):
 
 @contextmanager
 def examining():
-    with problem_metrics.examining() as thread:
+    with problem_metrics.examining(SharedCount()) as thread:
         yield
     thread.join(PATIENCE)
 
