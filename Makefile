@@ -75,7 +75,7 @@ SECONDS ?= 600
 chaos: $(INSTALLED_DEV) ## random faults on each broker; SECONDS=600 SEED=7 repeats a run
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) $(BIN)/python -m pytest -s \
 		$(addprefix tests/failure_lab/,test_failure_lab.py test_task_endpoint.py \
-		test_shop_tasks.py test_idempotent_view.py test_database_restarts.py)
+		test_shop_tasks.py test_idempotent_view.py test_database_restarts.py test_gathering.py)
 
 OPERATIONS ?= 100000
 soak: $(INSTALLED_DEV) ## a long run that looks for leaks; OPERATIONS=100000 SEED=7 THREADS=8
