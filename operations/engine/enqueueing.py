@@ -266,6 +266,7 @@ def insert_many(
             if kind.resource or kind.rate_key:
                 derived = payload.derived_columns(kind, input, id=id, owner=shared.owner)
                 resource, rate_key = derived["resource"], derived["rate_key"]
+            shared.note_continuation()
             ids.extend(id.bytes)
             yield str(id), input.payload, input.validated, resource, rate_key
 

@@ -53,6 +53,14 @@ def operation_id_of(task_id: str) -> UUID | None:
         return None
 
 
+def is_random(task_id: str) -> bool:
+    """Return whether a task id is a random UUID, like Celery's own, which no two callers choose.
+
+    The hyphens are required, because a hash in 32 hexadecimal digits could pass for such a UUID.
+    """
+    return bool(re.fullmatch(r"(?i)[\da-f]{8}-[\da-f]{4}-[47][\da-f]{3}-[\da-f-]{17}", task_id))
+
+
 def request_id_of(task_id: str) -> str:
     """Return the ``request_id`` by which a call with a caller-chosen task id is found.
 

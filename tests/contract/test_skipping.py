@@ -61,6 +61,49 @@ def test_a_call_that_has_begun_waits_and_uses_no_retry(jobs, error):
 
 
 @feature(SKIP)
+@pytest.mark.parametrize("atomic", [True, False])
+@pytest.mark.parametrize(
+    ("following", "state"), [(2, "pending"), (1, "done")], ids=["next", "same"]
+)
+def test_a_call_for_the_next_page_waits(jobs, atomic, following, state):
+    made, read = [], []
+
+    @jobs.declare(atomic=atomic)
+    @leased("catalog", ttl=600, if_held="skip")
+    def poll(page: int):
+        read.append(page)
+        made.extend([] if made else [jobs.call(poll, following)])
+
+    jobs.attempt(jobs.call(poll, 1))
+    with Lease("catalog", ttl=600):  # the page before, another page, or a new poll
+        assert jobs.attempt(made[0]).state == state
+    if state == "pending":
+        jobs.skip_wait()
+        assert jobs.attempt(made[0]).state == "done"
+    assert read == [*range(1, following + 1)]
+
+
+@feature(SKIP)
+def test_a_call_that_another_holder_has_made_is_skipped(jobs):
+    made = []
+
+    @jobs.declare()
+    @leased("catalog", ttl=600, if_held="skip")
+    def rebuild(page: int):
+        return page
+
+    @jobs.declare()
+    @leased("catalog", ttl=600)
+    def load():
+        made.append(jobs.call(rebuild, 2))
+
+    jobs.attempt(jobs.call(load))
+    with Lease("catalog", ttl=600):
+        row = jobs.attempt(made[0])
+    assert (row.state, row.result) == ("done", None)
+
+
+@feature(SKIP)
 def test_a_replayed_call_waits(jobs):
     @jobs.declare(for_operation={"max_retries": 0})
     @leased("a", ttl=600, if_held="skip")

@@ -16,15 +16,16 @@ from operations.celery.calls import running, signatures
 from operations.celery.calls.message import request_id_of
 from operations.formats.celery_kinds import FOLLOW_UP_KEY
 from operations.formats.stored_call import StoredCall
-from operations.formats.task_ids import operation_id_of
 from operations.store.database import fetch_one
+from operations.store.ended.task_results import ids_of
+from sekali.tenants import IS_IN_REACH
 lazy from operations.running.attempts.claim import Claim
 
 #: Tells whether a call must not run because its parent was cancelled or its canvas was stopped. The
 #: call's own row is excluded, because a replacement has the task id of its parent. A chord's body
 #: is stopped if any part was cancelled. An errback still runs after a cancellation, and may start
 #: before the failure of its parent is stored.
-_IS_STOPPED = """
+_IS_STOPPED = f"""
 SELECT canvas ? 'stopped' OR %(is_next)s AND CASE
     WHEN canvas ? 'part_of' AND (
         SELECT canvas ? 'body_of' FROM operations_operation WHERE id = %(own)s
@@ -37,9 +38,9 @@ SELECT canvas ? 'stopped' OR %(is_next)s AND CASE
     ) THEN false ELSE cancel_requested END AS is_stopped
 FROM operations_operation AS parent
 WHERE (id = %(id)s OR request_id = %(request_id)s AND request_id <> '')
-  AND payload #>> '{celery,id}' = %(task_id)s AND id <> %(own)s
+  AND payload #>> '{{celery,id}}' = %(task_id)s AND id <> %(own)s AND {IS_IN_REACH}
 ORDER BY seq DESC LIMIT 1
-"""
+"""  # noqa: S608
 
 
 @dataclass
@@ -127,9 +128,8 @@ def follows_stopped(claim: Claim, request: Mapping[str, Any]) -> bool:
     # ``unique``, or has a key of its own, has ``is_next`` in its payload instead.
     is_marked = StoredCall(claim.payload).is_next
     if (key or is_in_chain or is_marked) and (parent := str(request.get("parent_id") or "")):
-        ids = {"id": operation_id_of(parent), "request_id": request_id_of(parent)}
         is_next = is_marked or re.fullmatch(FOLLOW_UP_KEY, key or "")
-        parameters = {"task_id": parent, "own": claim.id, "is_next": bool(is_next), **ids}
+        parameters = {"own": claim.id, "is_next": bool(is_next), **ids_of(parent, claim.scope)}
         parameters["task"] = StoredCall(claim.payload).task_name
         row = running.query(lambda: fetch_one(_IS_STOPPED, parameters), in_outage=lambda _: None)
         return bool(row and row["is_stopped"])

@@ -57,7 +57,10 @@ _COLUMNS: dict[str, dict[str, Shape]] = {
         "error": _ours("type", "title", "category", "code"),
         "canvas": _ours("body"),
         "progress": {REQUEST: {}},
-        "captured": {"(failure)": {"error": _ours("type", "title", "category", "code")}},
+        "captured": {
+            "(failure)": {"error": _ours("type", "title", "category", "code")},
+            **_ours("(continues)"),
+        },
         "waiting": _ours("for", "type"),
         "deferred_for": _ours("code", "backend", "stamp", "since"),
         "validated": _ours("of", "given"),

@@ -14,9 +14,10 @@ from operations.store.ended.task_results import OF_TASK, ids_of
 from operations.store.ending.chords import IN_CANVAS, OWES_BODY
 from operations.store.running.task_payloads import LAST_NOTE
 from operations.store.shared_sql import VISIBLE_COLUMNS
+from sekali.tenants import IS_IN_REACH
 
 _ENDINGS = f"""
-SELECT id, seq, owner_id AS owner, payload #>> '{{celery,id}}' AS task_id,
+SELECT id, seq, owner_id AS owner, scope, payload #>> '{{celery,id}}' AS task_id,
     ({LAST_NOTE.format(id="o.id")}) AS note
 FROM operations_operation AS o WHERE id = ANY(%(ids)s::uuid[])
 """
@@ -31,6 +32,7 @@ WITH part AS (
     FROM operations_operation
     WHERE ({IN_CANVAS} AND canvas ? 'replaces_root' OR {OF_TASK})
       AND (seq > %(seq)s AND (owner_id IS NULL OR owner_id = %(owner)s)) IS TRUE
+      AND {IS_IN_REACH}
 )
 SELECT {VISIBLE_COLUMNS}, CASE WHEN %(reads_returned)s THEN o.returned END AS returned,
     ARRAY(SELECT id FROM part WHERE state IN ('pending', 'running')) AS open_ids,
@@ -79,7 +81,7 @@ def _follow(row: Row, ending: Row) -> Row:
     is_handed_over = note.state == "RETRY" and not note.next
     if not (is_replaced or is_handed_over or note.has_sent_retry):
         return row
-    parameters = ending | ids_of(task_id)
+    parameters = ending | ids_of(task_id, ending["scope"])
     parameters |= {"canvas": request_id_of(task_id), "reads_returned": "returned" in row}
     if (current := persistently(lambda: fetch_one(_CURRENT, parameters))) is None:
         return row

@@ -20,6 +20,7 @@ from operations.models import Attempt, DeadLetter, Operation, ReplayRun
 from operations.operators.bulk_actions import call_filter, progress, runs
 from operations.operators.bulk_actions.call_filter import Limits
 from operations.store.controls import kind_controls
+from tests.lab.tenants import TENANT, tenant
 from tests.operations.admin.call_pages import LIST, confirmation, found, hidden_fields
 from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks.bulk_runs import (
@@ -35,7 +36,6 @@ from tests.operations.celery.tasks.bulk_runs import (
     states,
     task,
 )
-from tests.operations.celery.tasks.tenancy import Tenant, tenant
 from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import CARE, LETTERS, RUNS, read
 from tests.operations.running.attempts.running import elsewhere
@@ -122,24 +122,23 @@ def test_a_router_gets_the_arguments_and_an_uncertain_route_stays(deliver):
 def test_a_router_sees_what_the_caller_showed_it(deliver, settings, state, customer, options):
     def router(_name, _args, _kwargs, options, **_):
         given = {name: options.get(name) for name in ("headers", "priority")}
-        seen.extend([given] if tenant.get() else [])
-        return {"queue": f"for-{tenant.get()}"}
+        seen.extend([given] if TENANT.get("") else [])
+        return {"queue": f"for-{TENANT.get('')}"}
 
-    settings.SEKALI_MIDDLEWARE, seen = [f"{Tenant.__module__}.Tenant"], []
+    settings.SEKALI_MIDDLEWARE, seen = ["tests.lab.tenants.Middleware"], []
     deliver.app.conf.task_routes = [router]
     deliver.app.amqp.router = deliver.app.amqp.Router()
-    with tenant.set("north"):
+    with tenant("north"):
         deliver.apply_async([customer], **options)
     by_caller = seen[-1]
     testing.drain(raise_errors=False), seen.clear()
-    assert [queue for queue, *_ in next_messages(deliver, state)] == ["for-north"]
+    with tenant(""):
+        assert [queue for queue, *_ in next_messages(deliver, state)] == ["for-north"]
     assert seen == [by_caller]
 
 
 class Unreliable:
     """Middleware that leaves a setting behind, and whose query fails for the tenant south."""
-
-    capture = staticmethod(tenant.get)
 
     @contextmanager
     def around(self, _claim, captured):
