@@ -24,7 +24,7 @@ def rebuild(backend: Any, data: Any) -> Any:
     return error
 
 
-def _without_constructor(cls: type[BaseException], args: Any) -> BaseException:
+def _without_constructor(cls: Any, args: Any) -> Any:
     error = cls.__new__(cls)
     error.args = args
     try:
