@@ -5,7 +5,7 @@ from django.contrib.auth.models import Group
 from django.db import IntegrityError, OperationalError, connection, transaction
 from rest_framework.response import Response
 
-from locks import Lease, LeaseLost
+from locks import Lease, LeaseLost, transaction_end
 from locks.leases.forced_release import force_release
 from operations.models import StoredResponse
 from tests.operations.http.idempotency.site import (
@@ -91,6 +91,22 @@ def test_a_lost_lease_reaches_the_handler(site, either_mode, locks):
 
     site.serve(handler, attributes=HANDLING)
     assert site.send().json() == {"error": "LeaseLost", "rows": 0}
+
+
+@pytest.mark.parametrize("until_commit", [True, False])
+def test_leases_are_checked_after_the_last_calls_are_stored(site, either_mode, locks, until_commit):
+    class LosesLease(transaction_end.Part):
+        def prepare(self):
+            elsewhere(lambda: force_release("seat", by="test", reason="It seemed stuck"))
+
+    def handler(request):
+        with Lease("seat", ttl=30, until_commit=until_commit):
+            transaction_end.of(connection).part(LosesLease)
+            return create(request)
+
+    site.serve(handler, attributes=HANDLING)
+    assert site.send().status_code in (409, 500)  # 500 if ``ATOMIC_REQUESTS`` commits
+    assert (saved(), StoredResponse.objects.count()) == (0, 0)
 
 
 def test_the_error_of_a_hook_stays_a_500_because_the_work_has_committed(site):

@@ -76,6 +76,18 @@ def test_a_rollback_does_not_drop_the_call(site, charge, sent):
     assert sent == [([1], 0)]
 
 
+def test_the_call_follows_the_callbacks(site, charge, sent):
+    serve(site, lambda: (charge.delay(1), transaction.on_commit(lambda: sent.append("callback"))))
+    site.send()
+    assert sent == ["callback", ([1], 1)]
+
+
+def test_a_closed_connection_drops_no_call(site, charge, sent):
+    serve(site, lambda: (charge.delay(1), connection.close(), charge.delay(2)))
+    site.send()
+    assert sent == [([1], 0), ([2], 0)]
+
+
 def test_a_failing_callback_does_not_drop_the_call(site, charge, sent):
     serve(site, lambda: (transaction.on_commit(lambda: 1 / 0), charge.delay(1)))
     assert site.send().status_code == 500
