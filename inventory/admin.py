@@ -4,7 +4,6 @@ from typing import TYPE_CHECKING, Any
 
 from django import forms
 from django.contrib import admin
-from django.contrib.messages import ERROR
 from django.core.validators import MinValueValidator
 from django.http import HttpRequest
 from django.utils.decorators import method_decorator
@@ -14,37 +13,39 @@ from inventory.caches import PRODUCT, PRODUCT_PAGE
 from inventory.currencies import CURRENCIES, format_amount, has_unconfirmed_unit
 from inventory.limits import LARGEST_NUMBER
 from inventory.models import Inventory, OwnedItem, Product
-from locks.admin.read_only import ReadOnlyAdmin
+from locks.admin.read_only import GuardedAdmin, ReadOnlyAdmin
 from locks.cache import invalidate
+from operations.admin.late_form import LateForm
 from operations.api import idempotent
 
 if TYPE_CHECKING:
     _ProductForm = forms.ModelForm[Product]
-    _ProductAdmin = admin.ModelAdmin[Product]
 else:
     _ProductForm = forms.ModelForm
-    _ProductAdmin = admin.ModelAdmin
-
-_PRICE = {"price_minor", "currency"}
 
 
-class ProductForm(_ProductForm):
+class ProductForm(LateForm, _ProductForm):
+    compared = ("name", "price_minor", "currency")
+    inseparable = ("price_minor", "currency")
+
     restock = forms.IntegerField(
         required=False,
         min_value=-LARGEST_NUMBER,
         max_value=LARGEST_NUMBER,
         help_text="Pieces to add. A negative number removes pieces that are not reserved.",
+        # Otherwise a browser fills the number in again after "Back", and "Save" restocks twice.
+        widget=forms.NumberInput(attrs={"autocomplete": "off"}),
     )
 
     class Meta:
         model = Product
         fields = ("sku", "name", "price_minor", "currency")
 
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        # Make ``changed_data`` compare with what the page showed, and not with the current row.
-        for name in self.fields.keys() - {"restock"}:
-            self.fields[name].show_hidden_initial = not self.instance._state.adding
+    def __init__(self, data: Any = None, *args: Any, **kwargs: Any) -> None:
+        """Lock the product of a submitted form, so that each check still holds when it is saved."""
+        if data is not None and (product := kwargs.get("instance")):
+            product.refresh_from_db(from_queryset=Product.objects.select_for_update(no_key=True))
+        super().__init__(data, *args, **kwargs)
 
     def clean_price_minor(self) -> int:
         price: int = self.cleaned_data["price_minor"]
@@ -64,28 +65,26 @@ class ProductForm(_ProductForm):
             )
         return currency
 
-    def clean(self) -> None:
-        """Refuse a new price or currency if either has changed since the page was opened."""
-        super().clean()
-        if self.instance._state.adding or not _PRICE & set(self.changed_data):
-            return
-        current = Product.objects.select_for_update(no_key=True).get(pk=self.instance.pk)
-        shown = {name: self.data.get(self[name].html_initial_name) for name in _PRICE}
-        if shown != {name: str(getattr(current, name)) for name in _PRICE}:
-            price = format_amount(current.price_minor, current.currency)
+    def clean_restock(self) -> int:
+        quantity: int = self.cleaned_data["restock"] or 0
+        available, reserved = self.instance.available, self.instance.reserved
+        if available + quantity < reserved:
             raise forms.ValidationError(
-                f"The price has changed to {price} since you opened this page. "
-                "Nothing was saved. Open the product again."
+                f"You can remove at most {available - reserved}: the stock is {available}, "
+                f"with {reserved} reserved."
             )
+        if available + quantity > LARGEST_NUMBER:
+            raise forms.ValidationError(f"You can add at most {LARGEST_NUMBER - available}.")
+        return quantity
 
 
 @admin.register(Product)
 @method_decorator(idempotent(atomic=True), name="add_view")
 @method_decorator(idempotent(atomic=True), name="change_view")
-class ProductAdmin(_ProductAdmin):
+class ProductAdmin(GuardedAdmin):
     """Without the decorator, a double click on "Save" would restock twice."""
 
-    form = ProductForm
+    form: Any = ProductForm
     list_display = ("sku", "name", "price", "available", "reserved", "version")
     search_fields = ("sku", "name")
 
@@ -93,22 +92,16 @@ class ProductAdmin(_ProductAdmin):
     def price(self, product: Product) -> str:
         return format_amount(product.price_minor, product.currency)
 
-    def get_readonly_fields(self, _: HttpRequest, obj: Product | None = None) -> list[str]:
+    def get_readonly_fields(self, _: HttpRequest, obj: Any = None) -> list[str]:
         # The stock may have changed since the page was loaded. So the form never writes it back.
         return ["available", "reserved", "version", *(["sku"] if obj else [])]
 
-    def save_model(
-        self, request: HttpRequest, obj: Product, form: _ProductForm, change: bool
-    ) -> None:
+    def save_model(self, _: HttpRequest, obj: Any, form: ProductForm, change: bool) -> None:
         stale = [PRODUCT.key(sku=obj.sku), *([] if change else [PRODUCT_PAGE.every_key()])]
         invalidate(*stale)
-        fields = [name for name in form.changed_data if name != "restock"]
-        obj.save(update_fields=fields if change else None)
-        quantity: Any = form.cleaned_data.get("restock")
-        if quantity and not stock.restock(obj.pk, quantity):
-            self.message_user(
-                request, "The stock is unchanged: these pieces are reserved, or too many.", ERROR
-            )
+        obj.save(update_fields=form.compared if change else None)
+        if quantity := form.cleaned_data["restock"]:
+            stock.restock(obj.pk, quantity)
 
     def has_delete_permission(self, *_: Any, **__: Any) -> bool:
         return False

@@ -18,22 +18,28 @@ class LateForm(forms.BaseForm):
 
     #: The fields to check for concurrent changes. ``initial`` must have their stored values.
     compared: ClassVar[Sequence[str]]
+    #: The compared fields that make one value, so that editing one counts as editing all.
+    inseparable: ClassVar[Sequence[str]] = ()
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         for name in self.compared:
             if name in self.fields:  # the form of a read-only user lacks the field
                 self.fields[name].show_hidden_initial = True
+                # After "Back", a browser would put an old value beside a new hidden one.
+                self.fields[name].widget.attrs["autocomplete"] = "off"
 
     def clean(self) -> dict[str, Any]:
         values: dict[str, Any] = super().clean() or self.cleaned_data
-        for name in self.compared:
-            if name not in values:
-                continue
-            stored, shown = self[name].initial, self._shown(name)
-            if values[name] == shown:
+        shown = {name: self._shown(name) for name in self.compared if name in values}
+        edited = {name for name in shown if values[name] != shown[name]}
+        if not edited.isdisjoint(self.inseparable):
+            edited.update(self.inseparable)
+        for name, old in shown.items():
+            stored = self[name].initial
+            if name not in edited:
                 values[name] = stored
-            elif stored not in (shown, values[name]):
+            elif stored not in (old, values[name]):
                 self._tell_of_change(name, stored)
         return values
 

@@ -1,13 +1,19 @@
 """Products in the admin. A page that was loaded earlier must not overwrite the stock."""
 
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from typing import Any
 
 import pytest
 from django.contrib.auth.models import User
+from django.db import connection, transaction
 from django.test import Client
 
 from inventory import stock
+from inventory.limits import LARGEST_NUMBER
 from inventory.models import Product
+from sekali.database import fetch_tuples
+from tests.lab.waiting import wait_until
 
 # In a transaction of the test, a slow page would meet idle_in_transaction_session_timeout.
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
@@ -61,17 +67,43 @@ def test_an_earlier_page_saves_only_what_was_typed(admin: Client, product: Produ
 
 
 @pytest.mark.parametrize(
-    ("first", "price"), [({"price_minor": 900}, "9.00 EUR"), ({"currency": "jpy"}, "250 JPY")]
+    ("field", "first", "second"),
+    [
+        ("name", "Cup", {"name": "Mug"}),
+        ("price_minor", 900, {"price_minor": 300}),
+        ("currency", "jpy", {"currency": "usd"}),
+        ("currency", "jpy", {"price_minor": 300}),  # a price and its currency are one value
+        ("price_minor", 900, {"currency": "usd"}),
+    ],
 )
-def test_an_earlier_page_cannot_change_a_newer_price(admin, product, first, price):
-    save(admin, product, **first)
+def test_an_earlier_page_does_not_silently_undo_a_change(admin, product, field, first, second):
+    save(admin, product, **{field: first})
 
-    assert f"has changed to {price}" in send(admin, product, price_minor=300, restock=5).text
+    form = send(admin, product, restock=5, **second).context["adminform"].form
 
-    product.refresh_from_db()
-    assert product.available == 10
-    assert price in admin.get("/admin/inventory/product/").text
-    assert save(admin, product, price_minor=300).price_minor == 300
+    assert form.errors.keys() == {field}
+    assert f"It is {first} now." in form.errors[field][0]
+    assert Product.objects.values_list(field, "available").get() == (first, 10)
+    saved = save(admin, product, **form.data.dict())
+    assert (second | {"available": 15}).items() <= vars(saved).items()
+
+
+def test_a_form_is_checked_against_a_change_that_commits_meanwhile(admin, product):
+    def rename():
+        with closing(connection):
+            return send(admin, product, name="Mug").text
+
+    with ThreadPoolExecutor() as pool:
+        with transaction.atomic():
+            Product.objects.update(name="Cup")
+            page = pool.submit(rename)
+            wait_until(lambda: fetch_tuples("SELECT 1 FROM pg_locks WHERE NOT granted", {}))
+        assert "It is Cup now." in page.result()
+
+
+def test_a_browser_refills_no_field_after_back(admin, product):
+    form = admin.get(f"/admin/inventory/product/{product.pk}/change/").context["adminform"].form
+    assert ['autocomplete="off"' in str(field) for field in form] == [True] * 4
 
 
 def test_a_new_currency_must_be_one_that_the_shop_can_charge(admin, product, settings):
@@ -84,16 +116,28 @@ def test_a_new_currency_must_be_one_that_the_shop_can_charge(admin, product, set
     assert save(admin, saved, restock=1).available == 11
 
 
-@pytest.mark.parametrize(("restock", "available"), [(5, 15), (-6, 4), (-7, 10)])
+@pytest.mark.parametrize(("restock", "available"), [(5, 15), (-6, 4)])
 def test_pieces_are_added_and_removed(
     admin: Client, product: Product, restock: int, available: int
 ) -> None:
-    """Reserved pieces cannot be removed."""
     stock.reserve("sku-a", 4, epoch=1)
 
     saved = save(admin, product, restock=restock)
 
     assert (saved.available, saved.reserved, saved.version) == (available, 4, 1)
+
+
+@pytest.mark.parametrize(
+    ("restock", "error"), [(-7, "remove at most 6"), (LARGEST_NUMBER, "add at most")]
+)
+def test_a_refused_restock_is_an_error_and_saves_nothing(admin, product, restock, error):
+    stock.reserve("sku-a", 4, epoch=1)
+
+    page = send(admin, product, restock=restock, name="Another")
+
+    assert error in page.context["adminform"].form.errors["restock"][0]
+    assert list(page.context["messages"]) == []
+    assert Product.objects.values_list("name", "available").get() == ("A thing", 10)
 
 
 @pytest.mark.parametrize("field", ["price_minor", "restock"])

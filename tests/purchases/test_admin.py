@@ -1,5 +1,7 @@
 """Purchases, their calls and their buyers in the admin."""
 
+from uuid import uuid4
+
 import pytest
 from django.contrib.auth.models import User
 from django.core.management import call_command
@@ -10,6 +12,7 @@ from inventory.tasks import sync_inventory
 from inventory.user_inventory import apply_snapshot
 from operations import testing
 from operations.models import Operation, StoredSchedule
+from purchases.models import Purchase
 from tests.lab.accepting import owner
 from tests.operations.admin.conftest import chief
 from tests.operations.operators.dead_letters.dead import die
@@ -24,6 +27,14 @@ def test_a_purchase_id_finds_the_call(market, chief):
     call, _ = market.buy(), market.buy()
     page = chief.get("/admin/operations/operation/", {"q": call.result["purchase_id"]})
     assert list(page.context["cl"].result_list) == [call]
+
+
+def test_a_purchase_links_to_its_call_while_that_is_stored(market, chief):
+    call = market.buy()
+    page = f"/admin/purchases/purchase/{call.result['purchase_id']}/change/"
+    assert f'href="/admin/operations/operation/{call.pk}/change/"' in chief.get(page).text
+    Purchase.objects.update(operation=(pruned := uuid4()))
+    assert f">{pruned} (no longer stored)<" in chief.get(page).text
 
 
 def test_amounts_are_shown_as_they_are_charged(market, chief):

@@ -196,7 +196,7 @@ def test_a_counter_that_fails_leaves_the_orders_status_alone(page):
     shows(page, "#status", "Paid.")
     with page.expect_event("requestfailed"):
         shows(page, "#charges", "…")
-    assert page.inner_text("#status") == "Paid. The item is yours."
+    assert page.inner_text("#status").endswith(": Paid. The item is yours.")
     page.unroute_all(behavior="ignoreErrors")
     assert is_paid(page)
 
@@ -220,6 +220,8 @@ def test_a_reload_shows_a_result_beside_its_order_until_another_one_starts(page)
     shows(page, "#status", "Nothing was charged.")
     page.reload()
     shows(page, "#status", "Nothing was charged.")
+    shows(page, "#status", "A rug for 50,000.00 IDR: ")
+    shows(page, "#purchase", str(Purchase.objects.latest("created_at").pk))
     shows(page, "label:has([name=sku]:checked)", "50,000.00 IDR")
     picture(page, "storefront-declined")
 
@@ -239,6 +241,63 @@ def test_a_tab_learns_the_result_of_an_order_that_another_tab_has_finished(page)
     page.reload()
     page.unroute_all(behavior="ignoreErrors")
     assert is_paid(page)
+
+
+@pytest.mark.parametrize("earlier", [["succeeded"]])
+def test_buy_does_not_take_over_an_order_that_is_open_in_another_tab(page):
+    with page.context.new_page() as other:
+        other.goto(page.url)
+        other.check("[value=sku-b]")
+        other.select_option("#card", label="Asks for 3-D Secure")
+        other.click("#buy")
+        shows(other, "#status", "Waiting for your bank")
+
+        page.click("#buy")
+        shows(page, "#status", "Another order is open: A rug for 50,000.00 IDR.")
+        picture(page, "storefront-another-order")
+        other.click("#approve")
+        shows(other, "#status", "A rug for 50,000.00 IDR: Paid.")
+    shows(page, "#status", "Nothing new was ordered.")
+
+    page.click("#buy")
+    assert is_paid(page)
+    bought = Purchase.objects.latest("created_at")
+    assert bought.sku == SKU
+    shows(
+        page, "#status", f"{bought.product.name} for {format_amount(bought.amount, 'eur')}: Paid."
+    )
+    shows(page, "#purchase", str(bought.pk))
+    picture(page, "storefront-paid")
+
+
+def test_a_new_tab_names_an_open_order_with_the_amount_that_was_ordered(page):
+    product = Product.objects.get(sku=SKU)
+    page.select_option("#card", label="Asks for 3-D Secure")
+    page.click("#buy")
+    shows(page, "#status", "Waiting for your bank")
+    Product.objects.filter(sku=SKU).update(price_minor=product.price_minor + 100)
+    with page.context.new_page() as other:
+        other.goto(page.url)
+        other.click("#approve")
+        shows(other, "#status", f"{format_amount(product.price_minor, 'eur')}: Paid.")
+        expect(other.locator("#elsewhere")).to_be_visible()
+        picture(other, "storefront-from-another-tab")
+    assert is_paid(page)
+    expect(page.locator("#elsewhere")).to_be_hidden()
+
+
+@pytest.mark.parametrize("script", ["client", "storefront"])
+def test_the_page_says_that_a_script_has_not_loaded(page, script):
+    page.route(f"**/{script}*.js", lambda route: route.abort())
+    page.reload()
+    expect(page.get_by_text("has not loaded")).to_be_visible()
+    expect(page.locator("#buy")).to_be_disabled()
+    picture(page, "storefront-without-script")
+    page.unroute_all()
+    page.reload()
+    page.click("#buy")
+    assert is_paid(page)
+    expect(page.get_by_text("has not loaded")).to_be_hidden()
 
 
 def test_a_reload_in_the_middle_of_the_request(page):

@@ -2,6 +2,8 @@
 (function () {
   "use strict";
 
+  if (!window.Sekali) return; // The page says that a script has not loaded.
+
   var headers = { Authorization: "Bearer " + document.body.getAttribute("data-token") };
   var seen = kept("seen") || { requests: [], operations: [] };
   var newestCalls = {};
@@ -30,7 +32,10 @@
   $("buy").onclick = function () {
     var product = document.querySelector("[name=sku]:checked");
     // With the version, the shop charges only the price that this page shows.
-    submit({ sku: product.value, expected_version: versionOf(product), payment_method: $("card").value });
+    var order = { sku: product.value, expected_version: versionOf(product), payment_method: $("card").value };
+    var other = openOrder();
+    if (other) say("Another order is open: " + itemOf(other) + ". Nothing new was ordered. Finish it in its tab, or reload to see it here.", "bad");
+    else submit(order, product.getAttribute("data-item"));
   };
   $("another").onclick = function () {
     // Another tab may have begun the next order, whose key must stay.
@@ -39,28 +44,38 @@
     location.reload();
   };
 
+  $("unloaded").hidden = true;
+  $("choices").disabled = $("lose").disabled = $("down").disabled = false;
   $("lose").checked = kept("lose") === true;
   seen.requests.forEach(function (request) { request.outcome = request.outcome || "interrupted"; });
   var open = shop.resume()[0];
-  if (open) begin(open);
+  if (open) begin(open, true);
   else if (seen.result) restore();
   // Another tab has finished this order, or localStorage is forbidden.
-  else if (seen.order) submit(seen.order, { "Idempotency-Key": seen.key });
+  else if (seen.order) submit(seen.order, seen.item, { "Idempotency-Key": seen.key });
 
-  function submit(order, ownHeaders) {
-    try {
-      begin(shop.submit("order", "/api/v1/purchases", order, ownHeaders));
-    } catch (error) {
-      shop.resume().forEach(begin); // Another tab has an open order.
-    }
+  // The URL's fragment is never sent. It keeps the name and the amount with the order, for every tab.
+  function submit(order, item, ownHeaders) {
+    begin(shop.submit("order", "/api/v1/purchases#" + encodeURIComponent(item || ""), order, ownHeaders));
+  }
+
+  function itemOf(action) { return decodeURIComponent(action.url.split("#")[1] || "") || JSON.parse(action.body).sku; }
+
+  // A second client looks, because a client remembers each order that it has resumed.
+  function openOrder() {
+    var onlooker = Sekali.client({ namespace: "storefront" });
+    var action = onlooker.resume()[0];
+    onlooker.stop();
+    return action;
   }
 
   function keyOf(action) { return action.headers ? action.headers["Idempotency-Key"] : action.key; }
 
   function versionOf(product) { return Number(product.getAttribute("data-version")); }
 
-  function begin(action) {
-    if (seen.key !== keyOf(action)) seen = { key: keyOf(action), requests: [], operations: [] };
+  function begin(action, isResumed) {
+    if (seen.key !== keyOf(action)) seen = { key: keyOf(action), isFromElsewhere: isResumed, requests: [], operations: [] };
+    seen.item = itemOf(action);
     seen.order = JSON.parse(action.body);
     seen.result = null;
     showOrder();
@@ -80,6 +95,7 @@
     });
     $("card").value = seen.order.payment_method;
     $("choices").disabled = true;
+    $("elsewhere").hidden = !seen.isFromElsewhere;
     if (seen.operations.length) {
       $("charges").textContent = "…";
       count();
@@ -106,8 +122,10 @@
   }
 
   // A purchase has the id of its operation. An order that never began has no purchase.
+  function findPurchase(id, then) { call("purchase", "GET", "/api/v1/purchases/" + id, null, then); }
+
   function endCancelled(id) {
-    call("purchase", "GET", "/api/v1/purchases/" + id, null, function (purchase) {
+    findPurchase(id, function (purchase) {
       end(purchase && purchase.state === "refunded" ? "Cancelled. Your payment was refunded." : "Cancelled.", "bad");
     });
   }
@@ -117,7 +135,13 @@
     keep("seen", seen);
     $("challenge").hidden = true;
     $("another").hidden = false;
-    say(text, tone);
+    say((seen.item || seen.order.sku) + ": " + text, tone);
+    if (seen.operations.length) findPurchase(seen.operations[seen.operations.length - 1], showPurchase);
+  }
+
+  function showPurchase(purchase) {
+    $("purchase").hidden = !purchase;
+    $("purchase-id").textContent = purchase ? purchase.id : "";
   }
 
   // Only the order's own responses reach this function.

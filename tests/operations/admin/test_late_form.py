@@ -110,3 +110,9 @@ def test_the_limits_of_a_quota_are_compared_too(chief: Client) -> None:
     assert chief.post(page, {**form, "most_a_day": 9, "reason": "r"}).status_code == 302
     quota.refresh_from_db()
     assert (quota.most_open, quota.most_a_day) == (7, 9)
+
+
+def test_a_browser_does_not_refill_compared_fields_after_back(chief: Client) -> None:
+    form = chief.get(PAGE).context["adminform"].form
+    refilled = [field.name for field in form if 'autocomplete="off"' not in str(field)]
+    assert refilled == ["reason"]
