@@ -1,12 +1,16 @@
 """HTTP as clients really speak it, through nginx to gunicorn."""
 
 import json
+import re
+import socket
 
+import httpx
 import pytest
 
+from deploy.local.ports import HOST
 from tests.config.nginx import nginx
 from tests.config.wire import Answer, Wire
-from tests.lab.waiting import wait_until
+from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.api.client import SCRIPTED, Client
 from tests.operations.api.expect import count, problem, status_and_type
 
@@ -388,3 +392,28 @@ def test_without_a_server_the_proxy_says_when_to_come_back(api, lab):
         response = api.post(url + SCRIPTED)
     problem(response, 503, "unavailable")
     assert response.headers["Retry-After"] == "3"
+
+
+def test_a_browser_gets_a_page_when_the_proxy_gives_up(lab):
+    def impatient(folder, _port):
+        path = folder / "sekali-api.conf"
+        path.write_text(
+            re.sub(r"proxy_read_timeout \w+", "proxy_read_timeout 100ms", path.read_text())
+        )
+
+    headers = {"Accept": "text/html,application/xhtml+xml,*/*;q=0.8", "X-Request-ID": "r-1"}
+    with (
+        socket.create_server((HOST, lab.port())) as silent,
+        nginx(lab, f"http://{HOST}:{silent.getsockname()[1]}", impatient) as url,
+        httpx.Client(base_url=url, headers=headers, timeout=PATIENCE) as browser,
+    ):
+        for response, status, retry, text in (
+            (browser.get("/admin/"), 503, "3", "The server has not responded"),
+            (browser.post("/admin/", data={"a": 1}), 503, "3", "whether it was saved"),
+            (browser.post("/admin/", content=b" " * 3_000_000), 413, None, "nothing was saved"),
+        ):
+            assert (response.status_code, response.headers.get("Retry-After")) == (status, retry)
+            assert response.headers["Content-Type"] == "text/html"
+            assert (text in response.text, "Request id: r-1" in response.text) == (True, True)
+        assert browser.get("/.problem/503.html").status_code == 404
+        assert browser.get("/admin/", headers={"Accept": "*/*"}).json()["status"] == 503
