@@ -5,6 +5,7 @@
 
 from typing import Any
 
+from operations.admin.audit_text import person
 from operations.admin.pages import address, relative
 from operations.definitions.hidden import Filter
 from operations.formats.choices import UNSETTLED, State
@@ -14,6 +15,8 @@ from operations.observability.durations import duration
 from operations.operators.bulk_actions import interventions, run_again
 from operations.operators.diagnostics.figures import blockers, hanging, history, waiting
 from operations.operators.tasks import terminating
+from operations.store.controls import pauses
+from operations.store.controls.pause_set import PauseSet
 from operations.store.ending.wait_reasons import REASONS, rank
 from sekali import hidden_text
 
@@ -64,9 +67,21 @@ def _waits(operation: Operation) -> list[dict[str, Any]]:
             "address": address(reason.about),
             "runbook": REASONS[reason.code].runbook,
             "why": history.deferred_why(operation) if reason.code in _WITH_WHY else "",
+            "pauses": _pauses(reason.control) if reason.control else [],
         }
         for reason in found
     ]
+
+
+def _pauses(control: str) -> list[str]:
+    """Say who has made each pause that holds the control, and why."""
+    sentences = []
+    for pause in PauseSet.read().holding(control):
+        if author := pauses.author_of(pause, control):
+            sentences.append(f"Paused by {person(author)}: {pause.reason}")
+        elif pause.reason:
+            sentences.append(f"Reason: {pause.reason}")
+    return list(dict.fromkeys(sentences))
 
 
 def _hangs(operation: Operation) -> str:

@@ -46,7 +46,7 @@ def write_runs(out: OutputWrapper, runs: list[ReplayRun], *, as_json: bool) -> N
         out.write(
             f"{run.pk}\t{run.action}\t{run.state}{one_line(why)}\t{run.total + found} {what}: "
             f"{run.waiting + found} waiting, {run.in_progress} in progress, "
-            f"{run.succeeded} succeeded, {run.failed} {action.failed}, "
+            f"{run.succeeded} {action.succeeded}, {run.failed} {action.failed}, "
             f"{run.skipped} skipped{others}\t{one_line(run.author_name)}"
         )
 
@@ -65,7 +65,8 @@ def write_run(out: OutputWrapper, run: ReplayRun, *, as_json: bool) -> None:
         out.write(f"\t{why}")
     for result in not_succeeded(run):
         why = one_line(result.why.replace("\n", " "))
-        out.write(f"\t{result.number} {result.state}, e.g. {result.example}: {why}")
+        label = ACTIONS[run.action].label(result.state)
+        out.write(f"\t{result.number} {label}, e.g. {result.example}: {why}")
 
 
 def report_equal_run(command: BaseCommand, run: ReplayRun, limit: int | None = None) -> None:
@@ -108,9 +109,9 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
     step, since = run.advanced_at, time.monotonic()
     has_told = False
     total = run.total + stored.uncollected(run).count()
-    unit = ACTIONS[run.action].unit
+    action = ACTIONS[run.action]
     # With disable=None, tqdm shows the progress bar only on a terminal.
-    with tqdm(desc=str(run), total=total, unit=unit, disable=None) as bar:
+    with tqdm(desc=str(run), total=total, unit=action.unit, disable=None) as bar:
         while run.state == RunState.RUNNING:
             if helping:
                 advance_run(run.pk, run.action)
@@ -118,7 +119,7 @@ def wait_for_end(run: ReplayRun, *, helping: bool = False) -> ReplayRun:
             run.refresh_from_db()
             bar.total = max(run.total, 0 if run.collected else total)
             bar.n = run.total - run.waiting - run.in_progress
-            bar.set_postfix(failed=run.failed, skipped=run.skipped)
+            bar.set_postfix({action.failed: run.failed, "skipped": run.skipped})
             if not has_told and (why := shortfall(run)):
                 bar.write(why, sys.stderr)
                 has_told = True

@@ -69,7 +69,7 @@ def submit(client, address):
     ("error", "ending"),
     [
         (None, "Its call is done."),
-        (Refused("no_stock"), "Its call is refused."),
+        (Refused("no_stock", "None is left."), "Refused no_stock: None is left."),
         (ValueError("still none"), "Dead again ValueError: still none"),
     ],
     ids=["done", "refused", "dead"],

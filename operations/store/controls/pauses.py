@@ -18,7 +18,7 @@ from typing import Protocol
 from operations.definitions import registry
 from operations.formats import celery_kinds
 from operations.formats.celery_kinds import QUEUE_CONTROL
-from operations.models import Pause
+from operations.models import AuditEntry, Pause
 from operations.observability.durations import duration, local
 from operations.store.accepting import deployments
 from operations.store.controls import kind_controls, kind_names, pause_backlog, worker_tasks
@@ -26,6 +26,7 @@ from operations.store.controls.audit import Author
 from operations.store.controls.pause_set import (
     ALL,
     ALL_OF,
+    NEWCOMER,
     PauseSet,
     all_kinds_for,
     controls,
@@ -281,6 +282,22 @@ def name_of(pause: Pause) -> str:
     if pause.key.startswith(QUEUE_CONTROL):
         return pause.key
     return " ".join(patterns_of(pause) or map(kind_names.label, pause.holds or pause.slows))
+
+
+def author_of(pause: Pause, control: str) -> str:
+    """Return who has paused this control with this pause, or "" if the audit log doesn't say.
+
+    That is the first person to give the pause's reason since the control last ran. A later entry
+    with the same reason may be about a limit, or about another pause.
+    """
+    # Sekali itself has added the newcomers, so their entries name no person.
+    named = (name for name in (control, *pause.holds) if NEWCOMER + name not in pause.patterns)
+    entries = AuditEntry.objects.filter(
+        subject=next(named, control), action="kind.control", after__paused=True
+    )
+    since = entries.filter(before__paused=False).order_by("-at").values("at")[:1]
+    first = entries.filter(at__gte=since, reason=pause.reason).order_by("at").first()
+    return first.author_name if first else ""
 
 
 def patterns_in(text: str) -> list[str]:

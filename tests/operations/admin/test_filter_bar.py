@@ -7,8 +7,8 @@ import pytest
 from django.http import QueryDict
 
 from tests.lab.accepting import accept
-from tests.operations.operators.dead_letters.dead import KIND, die
-from tests.operations.operators.dead_letters.pages import read
+from tests.operations.operators.dead_letters.dead import KIND, dead_letter, die, failure
+from tests.operations.operators.dead_letters.pages import LETTERS, read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks", "broker")]
 
@@ -49,3 +49,17 @@ def test_a_list_shows_the_arguments_of_an_operation_but_no_personal_ones(chief, 
     assert "number=4711" in page
     assert "label=[hidden]" in page
     assert "Lovelace" not in page
+
+
+def test_dead_letters_are_chosen_by_their_ids_as_people_write_them(chief):
+    def listed(text):
+        return sorted(row.pk for row in chief.get(LETTERS, {"q": text}).context["cl"].result_list)
+
+    first, second = dead_letter().pk, dead_letter().pk
+    quoting = dead_letter(how=failure(message=f"Orders #{first} and #987654 are late")).pk
+    assert "Ids, as in 3 5 7, or text" in read(chief, LETTERS).partition("<details>")[0]
+    for text in "{} {}", "#{} #{}", "#{}, #{}", "{},#{}":
+        assert listed(text.format(first, second)) == [first, second], text
+    assert (listed(f"#{first}"), listed("#987654"), listed("##")) == ([first], [quoting], [])
+    closed = chief.get(LETTERS, {"q": f"#{second}", "state": "discarded"})
+    assert f"Show dead letter {second} instead." in closed.text

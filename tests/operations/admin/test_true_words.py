@@ -8,12 +8,12 @@ from django.db.models.functions import Now
 from django.utils import timezone
 
 from operations.formats.choices import RunAction
-from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
+from operations.models import AuditEntry, DeadLetter, Operation, OwnerQuota, ReplayRun
 from operations.operators.bulk_actions.letter_filter import LetterFilter
 from operations.operators.dead_letters import groups, review
 from operations.operators.diagnostics.doctor import work
 from operations.store.controls import kind_controls
-from tests.lab.accepting import accept, operator
+from tests.lab.accepting import accept, operator, owner
 from tests.lab.commands import command
 from tests.operations.admin.call_pages import ADMIN, LIST, found
 from tests.operations.operators.dead_letters.dead import advance, dead_letter, die, failure
@@ -118,7 +118,7 @@ def test_a_letter_links_the_one_that_its_replay_has_left(chief):
     Operation.objects.update(not_before=Now())
     second = die(first.operation_id)
     pages = [chief.get(f"{LETTERS}{each.pk}/change/").text for each in (first, second)]
-    assert ["The replay has failed too" in page for page in pages] == [True, False]
+    assert ["The replayed call is dead again" in page for page in pages] == [True, False]
 
 
 def test_a_replay_that_a_discard_has_overtaken_says_so(chief):
@@ -182,3 +182,23 @@ def test_the_audit_entry_of_a_decision_still_names_the_call_when_the_letter_is_g
     page = chief.get(f"{ADMIN}/auditentry/{AuditEntry.objects.get().pk}/change/").text
     assert f"letter: shop.ship {letter.operation_id}" in page
     assert "celery:" not in AuditEntry.objects.get().before["letter"]
+
+
+def test_the_audit_logs_list_says_when_arguments_were_edited(chief):
+    plain, edited = dead_letter(), dead_letter()
+    start(LetterFilter(id=(plain.pk,)))
+    start(LetterFilter(id=(edited.pk,)), payload={"script": ["ok"]})
+    log = chief.get(f"{ADMIN}/auditentry/").text
+    assert f"replay dead letter {plain.pk}." in log
+    assert f"replay dead letter {edited.pk} with edited arguments." in log
+    ReplayRun.objects.all().delete()
+    assert chief.get(f"{ADMIN}/auditentry/").text.count("with edited arguments.") == 1
+
+
+def test_a_viewer_sees_no_field_that_only_a_form_has(chief, staff):
+    quota = OwnerQuota.objects.create(owner_id=owner(), most_open=1)
+    viewer = staff("view_kindcontrol", "view_ownerquota")
+    for page, kept in (f"kindcontrol/{KIND}", "rate"), (f"ownerquota/{quota.pk}", "most_open"):
+        shown = [each.get(f"{ADMIN}/{page}/change/").text for each in (chief, viewer)]
+        assert ["field-reason" in each for each in shown] == [True, False]
+        assert f"field-{kept}" in shown[1]

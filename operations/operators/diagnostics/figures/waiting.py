@@ -38,12 +38,14 @@ class Reason(NamedTuple):
     :param text: the words for ``manage.py sekali calls show``, whose JSON programs may read
     :param about: a related row, or a model with a list, that pages can link to
     :param subject: what completes the headline, if not ``text``
+    :param control: the name of the paused control that holds the call
     """
 
     code: str
     text: str
     about: Model | type[Model] | None = None
     subject: str = ""
+    control: str = ""
 
     @property
     def headline(self) -> str:
@@ -112,7 +114,7 @@ def _held(operation: Operation, kind: Kind, code: str, by: Any) -> Iterable[Reas
         return ahead or [_for_resource(operation, None)]
     if code == "paused":
         controls = KindControl.objects.filter(kind__in=by).order_by("-kind")
-        return [_paused(kind, control) for control in controls]
+        return [_paused(kind, control)._replace(control=control.kind) for control in controls]
     if code == "held_value":
         return [Reason(code, why, Service) for why in held_values.why_held(operation, kind, by)]
     if code == "dependency":

@@ -135,7 +135,7 @@ def test_the_exit_code_tells_whether_all_succeeded() -> None:
     thread.join(timeout=120)
     assert ReplayRun.objects.get().state == "done"
     assert answers == [3]
-    assert "\t1 failed, e.g. " in run("sekali", "bulk-actions", "show", found.pk)
+    assert "\t1 dead again, e.g. " in run("sekali", "bulk-actions", "show", found.pk)
     (shown,) = read("sekali", "bulk-actions", "show", found.pk)
     assert shown["not_succeeded"][0]["why"] == "RuntimeError: boom"
 
