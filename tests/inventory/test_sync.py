@@ -95,7 +95,7 @@ def test_a_supplier_that_keeps_failing_causes_a_dead_letter(supplier: SandboxPro
 
     letter = DeadLetter.objects.get(operation=sync())
 
-    assert supplier.supplier_calls() == 5
+    assert supplier.supplier_calls() == 4
     assert (letter.category, letter.dependency) == ("dependency", "supplier")
     assert inventory_version(owner(USER)) == 0
 

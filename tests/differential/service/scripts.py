@@ -253,7 +253,16 @@ OPTIONS_OF_TASKS = {
     "late": {"acks_late": True, "time_limit": 600},
     "autoretry": {"autoretry_for": (Exception,), "default_retry_delay": 0},
     "expecting": {"throws": (Exception,)},
-    "atomic": {"sekali": {"atomic": True}},
+    # Plain Celery has no default retries, so leave out the errors that would get them.
+    "atomic": {
+        "sekali": {"atomic": True},
+        "dont_autoretry_for": (
+            ConnectionError,
+            OperationalError,
+            SoftTimeLimitExceeded,
+            ExceptionGroup,
+        ),
+    },
 }
 TASKS = {
     name: app.task(_perform, name=name, base=Hooked, bind=True, max_retries=2, **options)

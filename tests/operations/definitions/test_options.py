@@ -68,11 +68,14 @@ def test_a_misspelt_option_gets_a_suggestion():
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize(("max_retries", "attempts"), [(None, 3), (10, 11), (0, 1)])
-def test_explicit_max_retries_applies_to_any_exception(max_retries, attempts):
+@pytest.mark.parametrize(
+    ("error", "max_retries", "attempts"),
+    [(KeyError, None, 3), (ConnectionError, None, 5), (KeyError, 10, 11), (ConnectionError, 0, 1)],
+)
+def test_explicit_max_retries_applies_to_any_exception(error, max_retries, attempts):
     @operation("t.flaky", max_retries=max_retries)
     def flaky():
-        raise ConnectionError
+        raise error
 
     handle = flaky.enqueue()
     testing.drain(skip_waits=True, raise_errors=False)

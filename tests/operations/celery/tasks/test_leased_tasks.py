@@ -80,4 +80,5 @@ def test_a_task_that_always_loses_its_lease_ends(app_with_db, locks):
 
     report.delay()
     drain(skip_waits=True, raise_errors=False)
-    assert (len(mails), DeadLetter.objects.get().error_type) == (3, "LeaseLost")
+    # Two reruns for the lease come before the ten default retries.
+    assert (len(mails), DeadLetter.objects.get().error_type) == (13, "LeaseLost")

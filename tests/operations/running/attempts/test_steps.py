@@ -202,6 +202,12 @@ def test_a_time_out_is_stored():
     assert row(handle).result == "timed out"
 
 
+def test_an_uncaught_time_out_is_no_outage():
+    handle = start(lambda claim: claim.wait_for("a", 600))
+    drain(time_out=True, skip_waits=True, raise_errors=False)
+    assert row(handle).letters.get().category == "bug"
+
+
 def test_polling_stands_in_for_a_lost_signal():
     answers = [None, None, "paid"]
     handle = start(lambda claim: claim.wait_for("a", 6000, poll=lambda: answers.pop(0)))
