@@ -115,7 +115,7 @@ class Command(VerbCommand):
             raise CommandError("Give a --reason for the audit log, as valid text.")
         author = author_of(options["by"])
         try:
-            request = unknown_outcomes.settle(id, action, author, reason, force=options["force"])
+            request = unknown_outcomes.decide(id, action, author, reason, force=options["force"])
         except NeedsForce as error:
             raise CommandError(f"{error} If you are sure, add --force.") from error
         except NotSettled as error:

@@ -91,7 +91,7 @@ def test_an_unknown_outcome_is_kept_until_a_retention_after_its_check(site, lock
     StoredResponse.objects.filter(key="unknown").update(status=status, body=None, encrypted=None)
     assert (prune_after(30), site.send(key="unknown").status_code) == (1, 409)
     id = unknown_outcomes.unchecked().get().public_id
-    unknown_outcomes.settle(id, unknown_outcomes.CHECK, Author("ada"), "The bank has it")
+    unknown_outcomes.decide(id, unknown_outcomes.CHECK, Author("ada"), "The bank has it")
     assert (prune_after(2), site.send(key="unknown").status_code, prune_after(2)) == (0, 409, 1)
 
 
