@@ -236,12 +236,12 @@ def test_the_gathered_steps_of_a_failed_attempt_finish_under_its_lease(jobs):
     assert (seen, [step.name for step in row.steps.all()]) == ([["a"]], ["book"])
 
 
-def test_the_busy_threads_of_one_attempt_stall_no_other(jobs, monkeypatch):
-    monkeypatch.setattr(executors, "THREADS", 1)
+def test_the_busy_threads_of_one_attempt_stall_no_other(jobs):
     may_end, busy = threading.Event(), []
 
     async def exports():
-        busy.extend(asyncio.create_task(asyncio.to_thread(may_end.wait)) for _ in range(64))
+        waits = (asyncio.to_thread(may_end.wait) for _ in range(executors.THREADS))
+        busy.extend(map(asyncio.create_task, waits))
         await asyncio.sleep(0)
 
     async def confirms():

@@ -1,5 +1,6 @@
 """The threads that run ``asyncio.to_thread()`` and DNS lookups for the coroutines of attempts."""
 
+import os
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
@@ -8,6 +9,8 @@ from django.db import connections
 
 #: The most threads in one pool.
 THREADS = 64
+#: A pool with at most this many threads is kept for a later run, since starting a thread is slow.
+_KEPT_THREADS = 4
 
 #: The arguments of django-tenants' ``set_tenant()``, for each database.
 type Tenants = Mapping[str, tuple[Any, bool]]
@@ -26,9 +29,24 @@ class Helpers(ThreadPoolExecutor):
     No connection may pass from one function to the next, or outlast its thread.
     """
 
-    def __init__(self, tenants: Tenants) -> None:
-        super().__init__(THREADS, "event-loop-helper")
-        self._tenants = tenants
+    def __init__(self) -> None:
+        self._started: list[None] = []  # an item for each thread
+        super().__init__(THREADS, "event-loop-helper", self._started.append, (None,))
+        self._tenants: Tenants = {}
+        self._unfinished: set[Future[Any]] = set()
+
+    @staticmethod
+    def take(tenants: Tenants) -> Helpers:
+        """Return a pool that serves only the caller, until :meth:`give_back`."""
+        pool = _idle.pop() if _idle else Helpers()
+        pool._tenants = tenants
+        return pool
+
+    def give_back(self) -> None:
+        if self._unfinished or len(self._started) > _KEPT_THREADS:
+            self.shutdown(wait=False)
+        else:
+            _idle.append(self)
 
     def submit[**P, T](
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -43,4 +61,11 @@ class Helpers(ThreadPoolExecutor):
                     del connections[db.alias]
                     db.close()
 
-        return super().submit(call)
+        self._unfinished.add(future := super().submit(call))
+        future.add_done_callback(self._unfinished.discard)
+        return future
+
+
+#: Only the thread of the shared loop uses this list.
+_idle: list[Helpers] = []
+os.register_at_fork(after_in_child=_idle.clear)

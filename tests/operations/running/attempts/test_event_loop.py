@@ -17,7 +17,7 @@ from operations.engine.attempts import soft_time_limit
 from operations.models import Attempt
 from operations.observability import logs
 from operations.observability.redaction import redact
-from operations.running.attempts import awaiting, event_loop
+from operations.running.attempts import awaiting, event_loop, executors
 from operations.testing import drain
 from tests.lab.waiting import wait_until
 from tests.operations.running.attempts.running import (
@@ -184,6 +184,27 @@ def test_a_helper_thread_keeps_no_connection(database):
         return connections["default"]
 
     assert on_shared_loop(asyncio.to_thread(query)).connection is None
+
+
+@pytest.mark.parametrize(("count", "is_kept"), [(1, True), (5, False)])
+def test_only_a_few_idle_helper_threads_are_kept_for_later_runs(monkeypatch, count, is_kept):
+    monkeypatch.setattr(executors, "_idle", [])
+    together = threading.Barrier(count)
+
+    def meet():
+        together.wait()
+        return threading.current_thread()
+
+    async def threads():
+        return await asyncio.gather(*(asyncio.to_thread(meet) for _ in range(count)))
+
+    first = on_shared_loop(threads())
+    assert len(executors._idle) == is_kept
+    if is_kept:
+        on_shared_loop(threads())
+        (pool,) = executors._idle
+        pool.shutdown()
+    wait_until(lambda: not any(each.is_alive() for each in first))
 
 
 @pytest.fixture(params=["signal", "thread"])
