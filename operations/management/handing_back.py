@@ -3,7 +3,6 @@
 import json
 import uuid
 from collections import Counter
-from fnmatch import fnmatchcase
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError
@@ -26,10 +25,10 @@ def run(command: BaseCommand, options: dict[str, Any]) -> None:
     """Hand delayed calls back to Celery. Without a reason, only count them."""
     if not options["pattern"]:
         raise CommandError("Name the calls by a pattern. '*' stands for all.")
-    pattern = celery_kinds.of_task(options["pattern"])
-    kinds = [kind.name for kind in registry.kinds() if fnmatchcase(kind.name, pattern)]
+    pattern = options["pattern"]
+    kinds = [kind.name for kind in registry.kinds() if celery_kinds.matches(kind.name, pattern)]
     if not kinds:
-        raise CommandError(f"No task has a name like {options['pattern']!r}.")
+        raise CommandError(f"No task has a name like {pattern!r}.")
     calls = handing_back.find(kinds, list(middleware.installed()))
     left = Counter(why for call in calls if (why := _why_not(call)))
     ids = [call["id"] for call in calls if not _why_not(call)][: limit_of(options)]

@@ -8,6 +8,7 @@ from django.template.defaultfilters import pluralize
 
 from operations.celery.canvas import status_text
 from operations.definitions import Payload
+from operations.formats.celery_kinds import readable
 from operations.formats.choices import RunAction
 from operations.management.author import author_of
 from operations.management.run_output import report_equal_run, report_start
@@ -28,7 +29,7 @@ def write_preview(
         command.stdout.write(json.dumps(found.as_json(OF_LETTERS)))
         return
     least = "at least " if found.more else ""
-    kinds = ", ".join(f"{least}{count} {kind}" for kind, count in found.kinds.items())
+    kinds = ", ".join(f"{least}{count} {readable(kind)}" for kind, count in found.kinds.items())
     command.stdout.write(one_line(f"{found.total} match: {kinds or 'none'}"))
     command.stdout.writelines(f"{line}\n" for line in tenants(found.scopes))
     owners = ", ".join(f"{name} ({count})" for name, count in found.largest_owners.items())

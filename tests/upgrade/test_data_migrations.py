@@ -14,8 +14,8 @@ from django.utils import timezone
 
 from operations import models
 from operations.calling.handles import Handle, Progress
-from operations.celery.tasks.declaration import kind_name
 from operations.definitions import encoding, step_secrets
+from operations.formats.celery_kinds import of_task
 from operations.formats.stored_call import StoredCall
 from operations.models import IdempotencyRecord, KindControl, Operation, Pause, Step
 from operations.store.controls.pause_set import key_of
@@ -53,8 +53,8 @@ def values(model, *names):
     "task", ["shop.ship", "shop.ship@v2", "shop.liefern.groß", "s" * 90, "s" * 99]
 )
 def test_calls_of_a_further_queue_get_the_name_of_their_task(task):
-    own = call(kind_name(task), task, queue="celery")
-    others = [call(kind_name(f"{task}@urgent"), task) for _ in range(4)]
+    own = call(of_task(task), task, queue="celery")
+    others = [call(of_task(f"{task}@urgent"), task) for _ in range(4)]
     for _ in range(2):  # as after an interruption
         convert(QUEUES)
         stored = {row.pk: (row.kind, row.queue) for row in Operation.objects.all()}

@@ -14,6 +14,7 @@ from celery import Task
 from operations.celery.calls import addresses, signatures
 from operations.celery.tasks import declaration, discovery, durability
 from operations.definitions import Kind
+from operations.formats import celery_kinds
 
 #: The option that marks a signature. Its value is the deployment that stores the task's calls.
 MARK = "sekali_stored_by"
@@ -54,7 +55,7 @@ class Placeholder(Task):
     def sekali_kind(self) -> Kind:
         # This built-in task takes any arguments, and has only the options of ``make_durable()``.
         usual = declaration.kind_of(self.app.tasks["celery.accumulate"])
-        return replace(usual, name=declaration.kind_name(self.name))
+        return replace(usual, name=celery_kinds.of_task(self.name))
 
 
 @cache

@@ -65,7 +65,7 @@ def change(kind_name: str, author: Author, reason: str, **values: Any) -> Contro
     paused = values.pop("paused", None)
     names = [kind_name] if paused is None else pause_set.kinds_like(kind_name) or [kind_name]
     with changing(names, author, reason) as pauses:
-        row, own = pauses.rows[kind_name], [kind_names.label(kind_name)]
+        row, own = pauses.rows[kind_name], [kind_names.as_word(kind_name)]
         if paused:
             pause = pauses.hold(key_of(own), own, names)
             pause.paused_until, pause.reason = None, reason.strip()

@@ -3,6 +3,8 @@
 A Celery task is stored as ``celery:shop.tasks.ship``, but people write ``shop.tasks.ship``.
 """
 
+import re
+
 from operations.definitions import registry
 from operations.formats import celery_kinds
 from operations.models import DeadLetter, KindControl, Operation
@@ -18,6 +20,19 @@ def label(kind: str) -> str:
     """Return the name to display, without ``celery:`` unless an operation has the same name."""
     short = celery_kinds.task_name(kind)
     return kind if registry.find(short) else short
+
+
+def as_word(name: str) -> str:
+    """Return a name or pattern as a pause stores it: like :func:`label`, but without whitespace."""
+    name = label(name) if registry.find(name) else name
+    stored = celery_kinds.of_task(name).removeprefix(celery_kinds.CELERY_PREFIX)
+    return stored if stored in celery_kinds.declared else re.sub(r"\s", "?", name)
+
+
+def words_in(text: str) -> list[str]:
+    """Split a text at whitespace, except inside the declared name of a task."""
+    names = sorted(celery_kinds.declared.values(), key=len, reverse=True)
+    return re.findall("".join(rf"{re.escape(name)}(?!\S)|" for name in names) + r"\S+", text)
 
 
 def resolved(name: str) -> str:
@@ -53,7 +68,8 @@ def ending_with(name: str) -> list[str]:
     found = {
         label(kind.alias_of or kind.name)
         for kind in registry.kinds()
-        if kind.name.endswith(f".{name}") and not (kind.compensates or is_built_in(kind.name))
+        if celery_kinds.task_name(kind.name).endswith(f".{name}")
+        and not (kind.compensates or is_built_in(kind.name))
     }
     if not found or any(map(registry.find, whole)):
         return []

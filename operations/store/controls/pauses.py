@@ -10,7 +10,6 @@ import shlex
 from collections.abc import Collection, Iterable
 from datetime import UTC, datetime, timedelta
 from difflib import get_close_matches
-from fnmatch import fnmatchcase
 from itertools import chain
 from types import EllipsisType
 from typing import Protocol
@@ -64,8 +63,8 @@ def matching(patterns: Iterable[str]) -> list[str]:
         name = kind_names.resolved(pattern)
         names = [name] if registry.find(name) else kinds_like(pattern)
         if not registry.find(name):
-            of_task = celery_kinds.of_task(celery_kinds.task_name(pattern))
-            names += [each for each in worker_tasks.kinds() if fnmatchcase(each, of_task)]
+            short = celery_kinds.task_name(pattern)
+            names += [each for each in worker_tasks.kinds() if celery_kinds.matches(each, short)]
         if not names:
             labels = [kind_names.label(kind.name) for kind in registry.kinds()]
             raise Invalid("kinds", f"No task matches {pattern!r}.{_guess(pattern, labels)}")
@@ -193,7 +192,7 @@ def held_by(kinds: Iterable[str]) -> list[str]:
 
 def _patterns(kinds: Iterable[str]) -> list[str]:
     """Normalize the patterns, since a task may be named with or without ``celery:``."""
-    return sorted({kind_names.label(each) if registry.find(each) else each for each in kinds})
+    return sorted({each if is_all(each) else kind_names.as_word(each) for each in kinds})
 
 
 def _named_by(patterns: Collection[str]) -> list[str]:
@@ -281,7 +280,10 @@ def name_of(pause: Pause) -> str:
     """
     if pause.key.startswith(QUEUE_CONTROL):
         return pause.key
-    return " ".join(patterns_of(pause) or map(kind_names.label, pause.holds or pause.slows))
+    words = patterns_of(pause) or [*map(kind_names.as_word, pause.holds or pause.slows)]
+    name = " ".join(map(celery_kinds.readable, words))
+    # A task such as "queue cleanup" must not pass for a queue.
+    return " ".join(words) if name.startswith(QUEUE_CONTROL) else name
 
 
 def author_of(pause: Pause, control: str) -> str:
@@ -302,13 +304,13 @@ def author_of(pause: Pause, control: str) -> str:
 
 def patterns_in(text: str) -> list[str]:
     """Split a result of :func:`name_of` into patterns. A deployment's name may contain spaces."""
-    return [text] if text.startswith(ALL_OF) else text.split()
+    return [text] if text.startswith(ALL_OF) else kind_names.words_in(text)
 
 
 def resume_command(name: str) -> str:
     """Return the command line that ends the pause with this name."""
     queue = name.removeprefix(QUEUE_CONTROL)
-    arguments = name.split() if queue == name else ["--queue", queue]
+    arguments = patterns_in(name) if queue == name else ["--queue", queue]
     if name.startswith(ALL_OF):
         arguments = [ALL, "--deployment", name.removeprefix(ALL_OF)]
     return f"manage.py sekali tasks resume {shlex.join(arguments)} --reason '...'"

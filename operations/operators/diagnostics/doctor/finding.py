@@ -47,7 +47,7 @@ class Calls:
     def command(self) -> str:
         """Return the management command that lists these calls."""
         if self.cause:
-            options = ["--cause", self.cause, "--task", self.kind]
+            options = ["--cause", self.cause, "--task", celery_kinds.readable(self.kind)]
             return f"manage.py sekali dead-letters list {shlex.join(options)}"
         name = celery_kinds.task_name(self.kind)
         words = [glob.escape(name)] if name else []

@@ -9,6 +9,7 @@ from django.db import transaction
 from django.db.models import F
 
 from operations import testing
+from operations.admin import audit_text
 from operations.celery.dispatcher import dispatching
 from operations.management import moving
 from operations.models import AuditEntry, Operation
@@ -69,6 +70,7 @@ def test_moved_calls_keep_their_ids_order_and_times(app, echo, monkeypatch):
     assert (queues(), later.values("not_before", "due_at").get()) == (["media"] * 4, times)
     entry = AuditEntry.objects.get()
     assert entry.reason == "The route was missing."
+    assert audit_text.sentence(entry).endswith("moved 4 calls from queue celery to queue media.")
 
 
 def test_without_a_reason_the_calls_are_only_counted(app, echo):
