@@ -6,6 +6,7 @@ from contextlib import contextmanager
 import pytest
 from django.db import connection
 
+from operations.observability.logs import event_of
 from operations.operators.diagnostics.doctor.examination import CHECKS
 from operations.operators.diagnostics.exporter import problem_metrics, shared_count
 from operations.operators.diagnostics.exporter.collector import SekaliCollector
@@ -157,7 +158,7 @@ def test_a_failed_renewal_is_reported_at_once_and_tried_again(exporter, monkeypa
     assert exporter.scrape() == (LARGE, set())
     exporter.before_count = lambda: connection.cursor().execute("SELECT 1 / 0")
     wait_until(lambda: not exporter.count.thread)
-    (record,) = (each for each in caplog.records if each.getMessage() == "source_not_read")
+    (record,) = (each for each in caplog.records if event_of(each) == "source_not_read")
     assert (record.source, record.reason) == ("backlog", "division by zero")
     assert exporter.scrape() == (None, COUNTING)
     exporter.before_count = lambda: None
