@@ -555,6 +555,22 @@ def cache_hits(side, options):
     return cases, comparisons
 
 
+def async_twins(side, options):
+    """One process gives turns to an async function and its plain twin, and counts its own CPU."""
+    one, unit, cases, comparisons = side("sekali", **_POOL), "times the plain form", {}, []
+
+    def measure(action, items, count, side):
+        seconds, ratio = side.call("async_twins", action, items, max(1, _size(options, count)))
+        return {unit: ratio, CPU: 1000 * seconds}
+
+    for action, count, goal in ("hit", 40, 1.5), ("miss", 10, None), ("request", 5, None):
+        for size, items in ("small", 1), ("large", 1000):
+            name = f"An async {action}, {size}"
+            cases[name] = Case(one, partial(measure, action, items, count))
+            comparisons.append(Comparison(name, None, goal, unit=unit))
+    return cases, comparisons
+
+
 def steps(side, options):
     children, workflows = _size(options, 3000), _drain(options, "steps", 600)
 
@@ -821,6 +837,7 @@ SECTIONS = {
     "latency": Section("Latency at half load", latency, 75),
     "enqueue": Section("Enqueueing", enqueue, 55),
     "cache": Section("A cache hit, beside django-redis", cache_hits, 30),
+    "async-twins": Section("`@cached` and `@idempotent` on `async def`", async_twins, 70),
     "locking": Section("Purchases that lock a resource", locking, 45),
     "no-op": Section("Empty jobs", no_op, 130),
     "steps": Section("Steps and children", steps, 55),

@@ -153,6 +153,12 @@ def cache_hits(reader, items, count, keys):
     return measure(reader, items, count, keys)
 
 
+def async_twins(action, items, count):
+    from tests.bench.shop.async_twins import measure
+
+    return measure(action, items, count)
+
+
 def work():
     tool().work()
 
