@@ -12,7 +12,7 @@ from unittest import mock
 import httpx
 import psycopg
 import pytest
-from asgiref.sync import AsyncToSync, async_to_sync
+from asgiref.sync import AsyncToSync, SyncToAsync, async_to_sync, sync_to_async
 from celery import Celery
 from celery.exceptions import SoftTimeLimitExceeded
 from django.core.handlers.wsgi import WSGIRequest
@@ -85,6 +85,11 @@ def test_executors_has_the_thread_that_waits_in_async_to_sync():
         return await asyncio.wrap_future(AsyncToSync.executors.current.submit(threading.get_ident))
 
     assert async_to_sync(look)() == threading.get_ident()
+
+
+def test_single_thread_executor_serves_asyncio_run():
+    thread = SyncToAsync.single_thread_executor.submit(threading.get_ident).result()
+    assert asyncio.run(sync_to_async(threading.get_ident)()) == thread
 
 
 def test_psycopg_waits_with_a_list_of_interruptions():

@@ -15,7 +15,7 @@ from celery.app.trace import build_tracer
 from celery.contrib.django.task import DjangoTask
 from celery.result import EagerResult
 from django.contrib.auth.models import Group
-from django.db import transaction
+from django.db import connections, transaction
 from django.utils import timezone, translation
 
 from locks import Lease, LeaseHeld, leased
@@ -50,6 +50,18 @@ def outcome(result):
 
 def groups():
     return sorted(Group.objects.values_list("name", flat=True))
+
+
+def test_an_atomic_task_cannot_write_inside_asyncio_run(app):
+    def save():
+        try:
+            asyncio.run(Group.objects.acreate(name="lost"))
+        finally:
+            asyncio.run(sync_to_async(connections.close_all)())
+
+    task = declare(app, save, sekali={"atomic": True})
+    assert "async_to_sync(work)()" in str(outcome(task.delay()))
+    assert "lost" not in groups()
 
 
 async def double(number):
