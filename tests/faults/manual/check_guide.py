@@ -9,7 +9,7 @@ import leases.tasks
 import pytest
 import retries.tasks
 import tasks.tasks
-from django.contrib.auth.models import Group
+from django.contrib.auth.models import Group, User
 from habits.models import Order
 from leases.models import Product
 
@@ -31,9 +31,11 @@ def test_tasks():
 
 def test_retries():
     Group.objects.create(name="support")
+    User.objects.create(username="ada")
     response = httpx.Response(200, json={"status": "sent"}, request=httpx.Request("GET", "/"))
     with mock.patch("httpx.get", return_value=response), mock.patch("httpx.post"):
         retries.tasks.book_pickup.delay("P-7")
+        retries.tasks.find_address.delay("ada")
         retries.tasks.track.delay("P-7")
         retries.tasks.count_members.delay("support")
         drain()
@@ -44,9 +46,11 @@ def test_habits():
     with (
         mock.patch("habits.provider.charge"),
         mock.patch("habits.provider.locate", return_value="Bandung"),
+        mock.patch("habits.provider.pages", return_value=[[("P-8", "Bogor")]], create=True),
     ):
         habits.tasks.charge.delay(order.pk)
         habits.tasks.refresh_location.delay("P-7")
+        habits.tasks.import_locations.delay()
         drain()
 
 
