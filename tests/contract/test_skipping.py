@@ -9,7 +9,8 @@ from django.urls import reverse
 from locks import Lease, LeaseHeld, leased
 from locks.leases.acquiring import Acquirer
 from operations import NotReady, current_claim
-from operations.models import DeadLetter
+from operations.calling.middleware import chain
+from operations.models import DeadLetter, Operation
 from operations.store.ended import dead_letters
 from tests.contract import feature
 from tests.contract.lease_features import SKIP
@@ -81,6 +82,23 @@ def test_a_call_for_the_next_page_waits(jobs, atomic, following, state):
         jobs.skip_wait()
         assert jobs.attempt(made[0]).state == "done"
     assert read == [*range(1, following + 1)]
+
+
+@feature(SKIP)
+def test_a_call_does_not_inherit_that_its_caller_was_a_next_page(jobs):
+    made = []
+
+    @jobs.declare()
+    @leased("catalog", ttl=600, if_held="skip")
+    def poll(page: int):
+        row = Operation.objects.get(state="running")
+        with chain.inheriting(row.captured, row.scope):  # as for a call from another thread
+            made.append(jobs.call(poll, 2))
+
+    jobs.attempt(jobs.call(poll, 1))
+    jobs.attempt(made[0])
+    with Lease("catalog", ttl=600):
+        assert jobs.attempt(made[1]).state == "done"
 
 
 @feature(SKIP)
