@@ -7,7 +7,7 @@ A call needs an announcement if it has ended without a worker reporting that to 
     unannounced ──reserve──▶ announcing ──finish──▶ announced
          │  ▲                    │                      ▲
          │  └──────release───────┘                      │
-         └───────────────────take───────────────────────┘
+         └───────────take, which reopen undoes──────────┘
 
 An announcement runs the project's code, so no transaction can lock the row meanwhile. The row is
 reserved by a ``sent_at`` in the future instead.
@@ -16,11 +16,13 @@ reserved by a ``sent_at`` in the future instead.
 import json
 import uuid
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from django.db import transaction
 
 from operations.formats.celery_kinds import CELERY_PREFIX
+from operations.formats.stored_notes import AttemptNote
 from operations.store.accepting import deployments
 from operations.store.database import Row, execute, fetch_one, search
 from operations.store.ending import cancellation, operation_errors
@@ -119,6 +121,26 @@ def take(id: uuid.UUID, state: str) -> bool:
     return bool(execute(_TAKE, {"id": id, "state": state}))
 
 
+#: Changing ``sent_at`` voids the reservation of a dispatcher that has found nothing to report.
+_REOPEN = f"""
+UPDATE operations_operation AS o SET announced = NULL, sent_at = LEAST(sent_at, finished_at)
+WHERE id = %(id)s AND (state = %(state)s) IS TRUE RETURNING id, epoch, {NOTE}
+"""
+_REPLACE_NOTE = """
+UPDATE operations_attempt SET details = details || %(details)s::jsonb
+WHERE operation_id = %(id)s AND epoch = %(epoch)s AND details ->> 'celery' = %(note)s
+"""
+
+
+@transaction.atomic
+def reopen(id: uuid.UUID, state: str) -> None:
+    """Ask for an announcement of a call in this ``state``, since its worker's report has failed."""
+    if row := fetch_one(_REOPEN, {"id": id, "state": state}):
+        details: dict[str, str] = {}
+        replace(AttemptNote.read(row["note"]), is_unreported=True).store_in(details)
+        execute(_REPLACE_NOTE, row | {"details": json.dumps(details)})
+
+
 #: An SQL condition: the call still waits for the revoked message, or runs because of it. Each
 #: attempt gets a message of its own, so revoking an older message must not cancel a later attempt.
 _IS_OF_MESSAGE = """o.id = %(id)s AND (
@@ -138,12 +160,10 @@ _TERMINATED = {
 }
 
 
-def revoke(
-    id: uuid.UUID, *, epoch: int, claimed_by: str, expired: bool, is_reported: bool = False
-) -> list[str]:
+@transaction.atomic(savepoint=False)
+def revoke(id: uuid.UUID, *, epoch: int, claimed_by: str, expired: bool) -> list[str]:
     """Cancel a call whose message a worker has discarded, or whose task it has terminated.
 
-    :param is_reported: the worker tells Celery in any case, so the call needs no announcement
     :returns: the resource of the call, if it was cancelled just now
     """
     message: dict[str, Any] = {"id": id, "epoch": epoch, "claimed_by": claimed_by}
@@ -151,10 +171,7 @@ def revoke(
     if epoch:  # the message is not for the call's first attempt
         ending = "expired" if expired else "was revoked"
         why["detail"] = f"It {ending} before its next attempt. What it had committed stays."
-    with transaction.atomic():
-        if execute(_NOTE_TERMINATION, message):
-            why |= _TERMINATED
-        rows = cancellation.cancel_where(_IS_OF_MESSAGE, error=json.dumps(why), **message)
-        if is_reported:
-            take(id, "cancelled")
-        return [row["resource"] for row in rows]
+    if execute(_NOTE_TERMINATION, message):
+        why |= _TERMINATED
+    rows = cancellation.cancel_where(_IS_OF_MESSAGE, error=json.dumps(why), **message)
+    return [row["resource"] for row in rows]

@@ -11,6 +11,7 @@ from celery.worker.request import Request
 from django.db import close_old_connections, connection
 from django.db.models.functions import Now
 
+from operations import Handle
 from operations.celery.dispatcher import endings
 from operations.celery.main import writes
 from operations.celery.main.requests import StoredRequest
@@ -131,6 +132,10 @@ def expired_request(task):
     row = Operation.objects.get()
     row.payload["celery"]["expires"] = past
     Operation.objects.update(expires_at=past, payload=row.payload)
+    return request_of(task, message)
+
+
+def request_of(task, message):
     cls = type("Request", (StoredRequest, Request), {})
     return cls(message, app=task.app, task=task, on_ack=mock.Mock())
 
@@ -183,3 +188,58 @@ def test_an_expired_copy_of_a_message_does_not_revoke_a_dead_call(echo, revocati
     writes.catch_up()
     announce()
     assert (revocations, echo.AsyncResult(request.id).state) == ([], "FAILURE")
+
+
+def running_request(task, *, is_claimed=True):
+    task.delay(1)
+    request = request_of(task, *take(task.app))
+    request.time_start, ticket = 1, request.ticket
+    if is_claimed:
+        assert claims.claim(ticket.id, ticket.kind, claimed_by=ticket.claimed_by, fifo=False)
+    return request
+
+
+@pytest.mark.parametrize("steps_before", [0, 1, 2], ids=["running", "cancelled", "announced"])
+def test_a_termination_is_announced_once(echo, revocations, steps_before):
+    """The caller's ``revoke()`` ends a call at once if the child has yet to claim that call."""
+    request = running_request(echo, is_claimed=not steps_before)
+
+    def cancel():
+        assert Handle(request.ticket.id).cancel()
+        assert Operation.objects.get().state == "cancelled"
+
+    for step in (cancel, announce)[:steps_before]:
+        step()
+    request.terminate(mock.Mock())
+    assert request.acknowledged
+    let_the_reservation_expire()
+    announce()
+    assert revocations == [(request.id, False)]
+
+
+def test_a_termination_does_not_revoke_a_call_that_was_reported_as_lost(echo, revocations):
+    request = running_request(echo)
+    rescue.rescue_claims_of(request.ticket.claimed_by)
+    announce()
+    request.terminate(mock.Mock())
+    assert (revocations, echo.AsyncResult(request.id).state) == ([], "FAILURE")
+
+
+def test_a_termination_in_an_outage_is_announced_at_once(echo, revocations):
+    request = running_request(echo)
+    with mock.patch.object(announcements, "revoke", side_effect=DatabaseUnavailable):
+        request.terminate(mock.Mock())
+    assert revocations == [(request.id, False)]
+    writes.catch_up()
+    announce()
+    assert (len(revocations), Operation.objects.get().state) == (1, "cancelled")
+
+
+def test_the_dispatcher_announces_a_termination_that_the_backend_has_missed(echo, revocations):
+    request = running_request(echo)
+    down = mock.patch.object(echo.backend, "mark_as_revoked", side_effect=ConnectionRefusedError)
+    with down, pytest.raises(ConnectionRefusedError):
+        request.terminate(mock.Mock())
+    announce()
+    assert revocations == [(request.id, False)]
+    assert echo.AsyncResult(request.id).state == "REVOKED"

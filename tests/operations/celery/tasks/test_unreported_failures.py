@@ -2,17 +2,17 @@
 
 import json
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from unittest import mock
 
 import pytest
 import redis
 from billiard.einfo import ExceptionInfo
 from celery import chord, signals
-from celery.exceptions import ChordError, TimeLimitExceeded, WorkerLostError
+from celery.exceptions import ChordError, Reject, TimeLimitExceeded, WorkerLostError
 from celery.worker.request import Request
 
-from operations import Refused
+from operations import Refused, testing
 from operations.celery.dispatcher import endings
 from operations.celery.main.requests import StoredRequest
 from operations.celery.tasks import declaration
@@ -74,6 +74,11 @@ def once(cls, *names):
     return {(name, cls): 1 for name in names}
 
 
+def request_of(task, message):
+    cls = type("Request", (StoredRequest, Request), {})
+    return cls(message, app=task.app, task=task, on_ack=mock.Mock(), on_reject=mock.Mock())
+
+
 def state():
     return Operation.objects.get(kind="celery:ship").state
 
@@ -120,6 +125,17 @@ def test_the_errback_of_a_task_that_ignores_its_result_is_sent_too(shop):
     assert ids == [result.id]
 
 
+def test_an_inline_errback_runs_once_beside_one_that_needs_the_backend(shop):
+    ids = []
+    sent = declare(shop.app, lambda id: ids.append(id), name="errback")  # noqa: PLW0108
+    task = shop.failing(KeyError(), ignore_result=True)
+    result = task.apply_async(link_error=[shop.errback("inline"), sent.s()])
+    with down(shop.app):
+        shop.child.work()
+    shop.work()
+    assert (ids, shop.told) == ([result.id], once(KeyError, "on_failure", "signal", "inline"))
+
+
 def test_the_tasks_chord_fails(shop):
     body = declare(shop.app, lambda _: None, name="body").s().on_error(shop.errback("inline"))
     chord([shop.failing(KeyError()).s()], body).delay()
@@ -130,8 +146,14 @@ def test_the_tasks_chord_fails(shop):
 
 
 @pytest.mark.filterwarnings("ignore:Exception raised outside body")
-def test_a_retry_that_the_backend_has_missed_is_no_failure(shop):
-    task = shop.failing(KeyError(), autoretry_for=(KeyError,), default_retry_delay=3600)
+@pytest.mark.parametrize(
+    "options",
+    [{"autoretry_for": (OSError,), "default_retry_delay": 3600}, {"sekali": {"rerun_lost": True}}],
+    ids=["listed", "default"],
+)
+def test_a_retry_that_the_backend_has_missed_is_no_failure(shop, settings, options):
+    settings.SEKALI_RETRY_BACKOFF = (3600,)
+    task = shop.failing(ConnectionError(), **options)
     task.apply_async(link_error=shop.errback("inline"))
     with down(shop.app), pytest.raises(redis.ConnectionError):  # as from plain Celery's tracer
         shop.child.work()
@@ -156,8 +178,7 @@ def test_a_hard_time_limit_is_reported_later_too(shop):
     task = shop.failing(KeyError())
     task.apply_async(link_error=shop.errback("inline"))
     (message,) = take(shop.app)
-    cls = type("Request", (StoredRequest, Request), {})
-    request = cls(message, app=shop.app, task=task, on_ack=mock.Mock())
+    request = request_of(task, message)
     ticket = request.ticket
     assert claims.claim(ticket.id, ticket.kind, claimed_by=ticket.claimed_by, fifo=False)
     try:
@@ -172,3 +193,23 @@ def test_a_hard_time_limit_is_reported_later_too(shop):
     assert (state(), shop.told) == ("dead", {})
     shop.work()
     assert shop.told == once(TimeLimitExceeded, "inline", "signal")
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+@pytest.mark.parametrize("is_dispatcher_first", [False, True])
+def test_a_rejection_is_reported_once(shop, is_down, is_dispatcher_first):
+    """The child ends the call, and then the main process reports the failure."""
+    task = shop.failing(error := Reject("No address.", requeue=False))
+    task.apply_async(link_error=shop.errback("inline"))
+    (message,) = take(shop.app)
+    request = request_of(task, message)
+    testing.drain(raise_errors=False)
+    Operation.objects.update(announced=is_dispatcher_first or None)
+    try:
+        raise error
+    except Reject:
+        info = ExceptionInfo()
+    with down(shop.app) if is_down else nullcontext(), suppress(redis.ConnectionError):
+        request.on_failure(info)
+    shop.work()
+    assert (state(), shop.told) == ("dead", once(Reject, "inline", "signal"))
