@@ -20,7 +20,7 @@ from operations.models.node import BeatEntry
 from operations.store.accepting import deployments
 
 
-def settle(task: Any, args: Any, kwargs: Any, task_id: str) -> None:
+def record_catch_up(task: Any, args: Any, kwargs: Any, task_id: str) -> None:
     """Record this call as the last call of each overdue entry with its task and its arguments."""
     given, declared = _comparable(task, args, kwargs), dict(_entries_of(task))
     for entry in entries.entries() if given and declared else ():

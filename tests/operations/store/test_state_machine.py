@@ -126,7 +126,9 @@ class Life(RuleBasedStateMachine):
         if claim := self.claims.pop(worker, None):
             try:
                 self.messages += (
-                    deferral.defer(claim.row, how) if isinstance(how, Defer) else claim.settle(how)
+                    deferral.defer(claim.row, how)
+                    if isinstance(how, Defer)
+                    else claim.write_ending(how)
                 )
             except ClaimLost:
                 return
