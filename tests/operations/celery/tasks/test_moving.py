@@ -131,3 +131,27 @@ def test_a_mistake_moves_nothing(echo, arguments, chosen, error):
     with pytest.raises(CommandError, match=error):
         move(*arguments, REASON, **chosen)
     assert (queues(), AuditEntry.objects.count()) == (["celery"], 0)
+
+
+def test_a_call_leaves_the_pause_of_its_old_queue_behind(app, echo):
+    call_command("sekali", "tasks", "pause", "--queue=celery", REASON, stdout=StringIO())
+    echo.delay()
+    testing.drain()
+    assert dispatched(app) == []
+    move(REASON)
+    assert len(dispatched(app)) == 1
+
+
+def test_a_moved_link_keeps_its_chain_and_retries_in_the_new_queue(app, echo):
+    errors = [ConnectionError()]
+
+    def track():
+        if errors:
+            raise errors.pop()
+
+    first = tasks.declare(app, track, name="track", sekali={"rerun_lost": True})
+    (first.s() | echo.s()).delay()
+    move(REASON)
+    testing.drain(skip_waits=True)
+    assert (errors, queues()) == ([], ["media", "celery"])
+    assert set(Operation.objects.values_list("state", flat=True)) == {"done"}
