@@ -216,6 +216,7 @@ def test_a_task_is_awaited_beside_a_loop_that_another_has_left(child, is_map):
             child.work()
         finally:
             with left_loop.shown(None):
+                del connections["default"]  # or this thread's later loops would find it
                 asyncio._set_running_loop(None)
     assert result.result == ([1] if is_map else 1)
 
