@@ -11,13 +11,18 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from kombu import serialization
 
 from locks.transaction_end import Postponed, find
+from operations.celery.caller.blocking import awaiting_connection
 from operations.celery.caller.kept_messages import KeptMessages
 from operations.celery.tasks import durability
 
 
+def _postponed() -> Postponed | None:
+    return find(awaiting_connection() or connections[DEFAULT_DB_ALIAS], Postponed)
+
+
 def _postponed_for(app: Any, task: Any) -> Postponed | None:
     """Return the place where a call waits, or None. ``task`` is None if it is unknown."""
-    if postponed := find(connections[DEFAULT_DB_ALIAS], Postponed):
+    if postponed := _postponed():
         options = durability.options_of(task) if task else durability.applications[app].defaults
         return postponed if options.get("transactional", True) else None
     return None
@@ -39,7 +44,7 @@ def publish(kept: KeptMessages, task: Any, producer: Any) -> None:
 
 def release() -> None:
     """Send the held messages now, because the view is about to wait for a result."""
-    if postponed := find(connections[DEFAULT_DB_ALIAS], Postponed):
+    if postponed := _postponed():
         postponed.follow_up()
 
 

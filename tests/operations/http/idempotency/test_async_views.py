@@ -7,6 +7,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
+from celery import group
+from celery.contrib.django.task import DjangoTask
 from django.contrib.auth.models import Group
 from django.core.handlers.asgi import ASGIHandler
 from django.db import connection, transaction
@@ -22,6 +24,7 @@ from ninja_extra import NinjaExtraAPI, api_controller, route
 from locks import Lease
 from locks.leases.held_leases import leases_on
 from operations.api import idempotent
+from operations.models import Operation
 from operations.observability import logs
 from operations.testing import resend_requests
 from tests.lab.waiting import PATIENCE
@@ -158,6 +161,31 @@ def test_only_a_server_error_rolls_the_async_orm_back(serve, error, statuses, ro
 
     serve(work)
     assert ([post().status_code for _ in range(2)], saved()) == (statuses, rows)
+
+
+CALLS = {
+    "delay": lambda task: task.delay(),
+    "on_commit": lambda task: task.delay_on_commit(),
+    "group": lambda task: group(task.s()).delay(),
+}
+
+
+@pytest.mark.parametrize("way", CALLS)
+def test_a_call_without_await_belongs_to_the_transaction(serve, durable_app, way):
+    errors = [ConnectionError]
+
+    @durable_app.task(name="shop.ship", shared=False, base=DjangoTask)
+    def ship(): ...
+
+    async def work(request):
+        CALLS[way](ship)
+        if errors:
+            raise errors.pop()
+        return await create(request)
+
+    serve(work)
+    assert (post().status_code, Operation.objects.count()) == (500, 0)
+    assert (post().status_code, Operation.objects.count()) == (201, 1)
 
 
 def test_a_coroutine_that_a_failed_view_has_left_writes_nothing(serve, settings):

@@ -3,14 +3,17 @@
 import json
 
 import pytest
+from asgiref.sync import sync_to_async
 from celery import group
 from celery.exceptions import TimeoutError as TaskTimeout
 from django.db import connection, transaction
+from django.http import HttpResponse
 from kombu import Producer
 from kombu.common import Broadcast
 from kombu.exceptions import EncodeError
 from rest_framework.response import Response
 
+from operations.api import idempotent
 from operations.celery import make_durable
 from tests.operations.http.idempotency.site import Open, OwnTransaction, elsewhere, save, saved
 
@@ -60,6 +63,18 @@ def test_the_task_finds_the_views_row(site, app, charge, sent, base):
     serve(site, call, base=base)
     assert site.statuses() == [201, 201]
     assert sent == [([number], 1) for number in (1, 2, 3, 4)]
+
+
+def test_so_does_the_task_of_an_async_view(site, charge, sent):
+    async def view(_request):
+        await sync_to_async(save)()
+        await charge.adelay(1)
+        charge.delay(2)
+        return HttpResponse(status=201)
+
+    site.route(idempotent(atomic=True)(view))
+    assert site.statuses(key="k" * 32) == [201, 201]
+    assert sent == [([1], 1), ([2], 1)]
 
 
 def test_a_broadcast_of_a_durable_task_waits_too(site, app, charge, sent):
