@@ -17,7 +17,7 @@ from purchases.reconciliation.events import EventInput
 from purchases.webhook import StripeWebhook
 from tests.inventory.client import Api
 from tests.inventory.shop_tasks import EVENT, SYNC
-from tests.operations.admin.conftest import chief
+from tests.lab.staff import chief
 from tests.operations.operators.dead_letters.dead import die, succeed
 from tests.purchases.stripe_events import SECRET, an_event, send, signed
 

@@ -1,29 +1,12 @@
 import pytest
 
 from locks.leases.backends.selection import backend_for
-from operations.celery import make_durable
-from tests.contract.jobs import Operations, Tasks, act_as_child
 from tests.contract.project import RedeployableProject
-from tests.contract.site import SubmitViewSite
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app  # noqa: F401
+from tests.lab.durable.applications import _own_applications, durable_app  # noqa: F401
+from tests.lab.jobs import act_as_child, jobs
+from tests.lab.submit_site import site
 
-
-@pytest.fixture
-def site(database, cache_server, settings):
-    """Serves a job through a ``SubmitView``."""
-    settings.ROOT_URLCONF = SubmitViewSite()
-    return settings.ROOT_URLCONF
-
-
-@pytest.fixture(params=["operation", "task"])
-def jobs(request, database, broker, locks, cache_server, monkeypatch):
-    """Declares and runs jobs of one kind, with real commits and real servers."""
-    if request.param == "task":
-        act_as_child(monkeypatch)
-        app = request.getfixturevalue("durable_app")
-        make_durable(app, rerun_lost=True)  # as operations do
-        return Tasks(app)
-    return Operations()
+__all__ = ["jobs", "site"]
 
 
 @pytest.fixture(params=["valkey", "postgres"])

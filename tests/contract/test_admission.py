@@ -14,8 +14,8 @@ from operations.models import Attempt, DeadLetter, Operation
 from operations.running.attempts.lease_waits import WaitsForHolder
 from tests.contract import feature
 from tests.contract.job_declarations import retrying
+from tests.lab.breakers import pass_time  # noqa: F401
 from tests.lab.closed_port import CLOSED_PORT
-from tests.operations.dependencies.conftest import pass_time  # noqa: F401
 
 pytestmark = pytest.mark.slow
 

@@ -14,10 +14,10 @@ from django.db.models.functions import Now
 
 from operations.management import run_output
 from tests.contract import feature
-from tests.contract.jobs import HOUR, change, fresh, hold
 from tests.lab.commands import command
+from tests.lab.jobs import HOUR, change, fresh, hold
+from tests.lab.staff import chief
 from tests.operations.admin.call_pages import LIST, confirm
-from tests.operations.admin.conftest import chief
 
 pytestmark = pytest.mark.slow
 

@@ -2,7 +2,7 @@ import pytest
 
 from operations import KeyReused
 from tests.contract import feature
-from tests.contract.jobs import fresh
+from tests.lab.jobs import fresh
 
 
 @feature("Idempotency keys")

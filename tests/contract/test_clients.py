@@ -11,7 +11,7 @@ from operations import Refused, operation
 from operations.http import idempotency_key
 from operations.models import ApiToken, IdempotencyRecord, Operation
 from tests.contract import feature
-from tests.contract.jobs import Operations
+from tests.lab.jobs import Operations
 
 pytestmark = pytest.mark.slow
 

@@ -13,8 +13,8 @@ from operations.store.claiming import claims
 from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import both
-from tests.contract.jobs import HOUR, change, fresh, is_waiting
 from tests.lab.commands import command, read
+from tests.lab.jobs import HOUR, change, fresh, is_waiting
 
 pytestmark = pytest.mark.slow
 

@@ -24,7 +24,7 @@ from operations.definitions import seals
 from operations.http import request_counts
 from operations.models import IdempotencyRecord, KindControl, Operation
 from tests.contract import feature
-from tests.contract.jobs import Operations, Tasks
+from tests.lab.jobs import Operations, Tasks
 
 pytestmark = pytest.mark.slow
 

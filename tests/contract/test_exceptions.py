@@ -21,7 +21,7 @@ from operations.store.controls.audit import Author
 from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import courier, open_breaker, retrying
-from tests.contract.jobs import fresh
+from tests.lab.jobs import fresh
 
 __all__ = ["courier"]
 

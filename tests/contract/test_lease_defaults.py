@@ -17,13 +17,13 @@ from operations.models import Operation
 from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS
-from tests.contract.jobs import fresh, is_waiting
 from tests.contract.lease_features import COVERS, HELD, WAITS, before_commit, held
+from tests.lab.idempotent_site import closing
+from tests.lab.jobs import fresh, is_waiting
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE
+from tests.lab.worker_session import as_worker  # noqa: F401
 from tests.locks.leases.holding import block, take_away, unavailable, without_until_commit
-from tests.operations.http.idempotency.site import closing
-from tests.operations.running.attempts.conftest import as_worker  # noqa: F401
 
 __all__ = ["before_commit"]
 

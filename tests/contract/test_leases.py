@@ -10,8 +10,8 @@ from locks.leases.held_leases import held_leases
 from operations import current_claim
 from operations.store.ending import cancellation, rescue
 from tests.contract import feature
-from tests.contract.jobs import fresh
 from tests.contract.lease_features import COVERS, WAITS, before_commit, held
+from tests.lab.jobs import fresh
 from tests.lab.scripted.models import Counter
 from tests.locks.leases.holding import take_away, without_until_commit
 

@@ -21,15 +21,15 @@ from operations.store.ended import dead_letters
 from operations.store.ending import rescue
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS, both
-from tests.contract.jobs import fresh, is_waiting
 from tests.contract.lease_features import COVERS, HELD, held
+from tests.lab.idempotent_site import elsewhere
+from tests.lab.jobs import fresh, is_waiting
+from tests.lab.leases import pass_time
 from tests.lab.scripted.models import Counter
+from tests.lab.staff import chief, staff
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.locks.leases.conftest import pass_time
 from tests.locks.leases.holding import take, take_away, together
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.http.idempotency.site import elsewhere
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("lease_backend")]
 

@@ -14,10 +14,10 @@ from operations import Refused, current_claim
 from operations.models import Operation
 from operations.operators.bulk_actions.progress import advance_runs
 from tests.contract import feature
-from tests.contract.jobs import change, hold
 from tests.contract.lost_claims import DEAD, lose_claim
+from tests.lab.jobs import change, hold
+from tests.lab.staff import chief
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief
 
 pytestmark = pytest.mark.slow
 

@@ -6,8 +6,8 @@ from locks import LeaseLost, leased
 from operations.operators.dead_letters import finished
 from operations.store.controls.interrupted_calls import LOST_LEASE
 from tests.contract import feature
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief, staff
 from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = pytest.mark.slow

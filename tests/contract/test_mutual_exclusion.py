@@ -26,13 +26,13 @@ from operations.celery.calls import arguments
 from operations.models import StoredResponse
 from tests.contract import feature
 from tests.contract.job_declarations import STEPS
-from tests.contract.jobs import Operations
 from tests.contract.lease_features import COVERS
+from tests.lab.idempotent_site import IdempotentSite, closing
+from tests.lab.jobs import Operations
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.locks.leases.holding import without_until_commit
 from tests.operations.http.idempotency.browser import MIDDLEWARE, NAVIGATION, Browser, page
-from tests.operations.http.idempotency.site import IdempotentSite, closing
 
 pytestmark = [
     pytest.mark.slow,

@@ -17,11 +17,11 @@ from operations.store.controls.interrupted_calls import DESPITE_LOST_LEASE, mark
 from tests.contract import feature
 from tests.contract.job_declarations import both
 from tests.contract.lease_features import COVERS, held
+from tests.lab.idempotent_site import elsewhere
+from tests.lab.leases import pass_time, proxy
+from tests.lab.spare_servers import spare
 from tests.lab.waiting import wait_until
-from tests.locks.conftest import spare
-from tests.locks.leases.conftest import pass_time, proxy
 from tests.locks.leases.holding import take_away, unavailable
-from tests.operations.http.idempotency.site import elsewhere
 
 pytestmark = pytest.mark.slow
 

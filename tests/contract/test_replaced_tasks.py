@@ -10,7 +10,7 @@ from operations import Handle, Refused
 from operations.api import waiting
 from operations.celery.canvas.body import Body
 from operations.models import IdempotencyRecord, Operation
-from tests.contract.jobs import Tasks, act_as_child
+from tests.lab.jobs import Tasks, act_as_child
 
 SHAPES = {
     "task": lambda step, word: step(word),

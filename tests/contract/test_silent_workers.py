@@ -17,8 +17,8 @@ from operations.store.claiming import claims
 from operations.store.ended import dead_letters
 from operations.store.ending import rescue, taking_back
 from tests.contract import feature
-from tests.contract.jobs import Tasks, act_as_child
 from tests.contract.lost_claims import DEAD, lose_claim
+from tests.lab.jobs import Tasks, act_as_child
 
 pytestmark = pytest.mark.slow
 

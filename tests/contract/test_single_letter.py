@@ -10,8 +10,8 @@ from operations.models import DeadLetter, ReplayRun
 from operations.store.controls import kind_controls
 from tests.contract import feature
 from tests.lab.accepting import operator
+from tests.lab.staff import chief
 from tests.operations.admin.call_pages import hidden_fields
-from tests.operations.admin.conftest import chief
 from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import CARE, LETTERS, RUNS, read
 

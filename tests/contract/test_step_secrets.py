@@ -17,7 +17,7 @@ from operations.operators.erasure.personal_text import PersonalText
 from operations.testing import drain
 from tests.contract import feature
 from tests.contract.job_declarations import with_steps
-from tests.contract.jobs import fresh
+from tests.lab.jobs import fresh
 
 pytestmark = pytest.mark.slow
 KEY = "not-a-real-key"

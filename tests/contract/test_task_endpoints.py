@@ -18,7 +18,7 @@ from operations import testing
 from operations.api import SubmitView
 from operations.celery import make_durable
 from operations.models import Operation
-from tests.contract.jobs import Operations, Tasks
+from tests.lab.jobs import Operations, Tasks
 
 pytestmark = pytest.mark.slow
 

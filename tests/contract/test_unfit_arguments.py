@@ -9,8 +9,8 @@ from django.utils import timezone
 from operations import NotReady
 from operations.models import Operation
 from tests.contract import feature
-from tests.contract.jobs import change, is_waiting
 from tests.contract.lost_claims import DEAD
+from tests.lab.jobs import change, is_waiting
 
 pytestmark = pytest.mark.slow
 

@@ -9,10 +9,10 @@ from operations.models import AttemptTotal, Operation
 from operations.operators.bulk_actions.call_filter import CallFilter
 from operations.store.controls import kind_controls
 from tests.contract import feature
-from tests.contract.jobs import HOUR, change
 from tests.lab.accepting import operator
+from tests.lab.jobs import HOUR, change
 from tests.lab.nodes import add_worker_for
-from tests.operations.admin.conftest import chief
+from tests.lab.staff import chief
 from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = pytest.mark.slow

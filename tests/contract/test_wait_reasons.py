@@ -39,8 +39,8 @@ from operations.store.ending import wait_reasons
 from operations.store.ending.wait_reasons import LABELS, REASONS
 from operations.store.waiting import outbox, unknown_kinds
 from tests.contract import feature
-from tests.contract.jobs import HOUR, change, fresh, hold
 from tests.lab.data_migrations import convert
+from tests.lab.jobs import HOUR, change, fresh, hold
 from tests.lab.limited_service import service
 from tests.locks.leases.holding import unavailable
 from tests.operations.operators.erasure.erasing import ERIN, erase, tables_with

@@ -19,9 +19,9 @@ from operations.store.database import agenda, execute, finds
 from operations.store.database.dedicated import new_connection
 from operations.store.database.swapping import as_default
 from tests.costs.meter import Meter
+from tests.lab.durable import declare
+from tests.lab.durable.applications import _own_applications, durable_app
 from tests.lab.rounds import rounds_of, run_rounds
-from tests.operations.celery.tasks import declare
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
 __all__ = ["_own_applications", "durable_app"]
 

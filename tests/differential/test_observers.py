@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from deploy.grafana.generate import DASHBOARDS
-from tests.differential.conftest import SERVICE, ServiceDeployment, read
+from tests.differential.deployments import SERVICE, ServiceDeployment, read
 from tests.lab import promql
 from tests.lab.fixtures import make_available
 from tests.lab.waiting import PATIENCE, poll, wait_until

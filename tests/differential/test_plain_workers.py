@@ -5,7 +5,7 @@ import secrets
 import httpx
 import pytest
 
-from tests.differential.conftest import SERVICE
+from tests.differential.deployments import SERVICE
 from tests.lab.waiting import PATIENCE, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("is_durable", [True], ids=[""])]

@@ -12,7 +12,7 @@ from itertools import count
 
 import pytest
 
-from tests.differential.conftest import SERVICE, read
+from tests.differential.deployments import SERVICE, read
 from tests.lab.waiting import wait_until
 
 pytestmark = [pytest.mark.release, pytest.mark.parametrize("is_durable", [True])]

@@ -15,7 +15,7 @@ import psycopg
 import pytest
 from redis import Redis
 
-from tests.differential.conftest import SERVICE, read
+from tests.differential.deployments import SERVICE, read
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until

@@ -11,8 +11,8 @@ from kombu import serialization
 from operations import testing
 from operations.models import Attempt, Operation
 from operations.observability import setting_secrets
-from tests.operations.celery.tasks import declare
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app
+from tests.lab.durable import declare
+from tests.lab.durable.applications import _own_applications, durable_app
 
 __all__ = ["_own_applications", "durable_app"]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.failure_lab.failed_runs import pytest_runtest_makereport
-from tests.operations.engine.broker.conftest import platform, rabbit_server
+from tests.lab.brokers import platform, rabbit_server
 
 __all__ = ["platform", "pytest_runtest_makereport", "rabbit_server"]
 

@@ -23,10 +23,10 @@ from operations.store.controls import kind_controls
 from operations.store.database import persistently, was_idle_too_long
 from operations.store.housekeeping.prune import prune
 from tests.lab.accepting import backlog, operator
+from tests.lab.bad_messages import KIND, QUEUE, Bad
 from tests.lab.proxy import Proxy
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import ValkeyServer
-from tests.operations.engine.broker.bad_messages import KIND, QUEUE, Bad
 from tests.purchases.market import SKU
 from tests.sandbox.controls import SandboxControls
 

@@ -12,10 +12,10 @@ from operations.operators.bulk_actions import runs
 from operations.operators.bulk_actions.letter_filter import LetterFilter
 from purchases.reconciliation.repair_operation import submit_repair
 from tests.lab.accepting import accept, backlog, operator, owner
+from tests.lab.bad_messages import KIND
 from tests.lab.crash import POINTS, Crash
 from tests.lab.processes import Stack
 from tests.operations.api.client import new_client
-from tests.operations.engine.broker.bad_messages import KIND
 from tests.operations.operators.dead_letters.dead import die
 from tests.purchases.market import KIND as PURCHASE
 from tests.purchases.market import Market

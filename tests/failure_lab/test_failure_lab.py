@@ -10,7 +10,7 @@ from tests.failure_lab.clients import Habits
 from tests.failure_lab.mixed.kinds import DEBOUNCED, LONG, SCARCE, SCHEDULED
 from tests.failure_lab.run import Plan, run
 from tests.failure_lab.seed import IS_CHAOS, SEED
-from tests.operations.engine.broker.conftest import Platform
+from tests.lab.brokers import Platform
 
 pytestmark = [pytest.mark.release, pytest.mark.usefixtures("own_kinds")]
 

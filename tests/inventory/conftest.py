@@ -3,8 +3,8 @@
 import pytest
 from pytest_django import Settings
 
+from tests.lab.brokers import platform, rabbit_server  # noqa: F401
 from tests.lab.services import ValkeyServer
-from tests.operations.engine.broker.conftest import platform, rabbit_server  # noqa: F401
 from tests.sandbox.process import SandboxProcess
 
 

@@ -8,8 +8,8 @@ from redis.exceptions import TimeoutError as RedisTimeout
 from locks.connections import send
 from locks.shared_pool import shared_pool
 from tests.lab.proxy import Proxy
+from tests.lab.spare_servers import SpareServers
 from tests.lab.waiting import PATIENCE
-from tests.locks.conftest import SpareServers
 
 pytestmark = pytest.mark.slow
 

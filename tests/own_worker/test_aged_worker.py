@@ -9,11 +9,11 @@ from contextlib import ExitStack, contextmanager
 import psycopg
 import pytest
 
+from tests.lab.brokers import rabbit_server
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
 from tests.lab.receiver import receiver
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.conftest import rabbit_server
 from tests.own_worker.drill import Drill
 
 # Sentry patches Celery before the worker is imported.

@@ -6,8 +6,8 @@ import httpx
 import pytest
 
 from deploy.local.ports import HOST
+from tests.lab.brokers import rabbit_server
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.engine.broker.conftest import rabbit_server
 from tests.own_worker.drill import new_drill
 
 __all__ = ["new_drill", "rabbit_server"]

@@ -3,9 +3,9 @@
 import psycopg
 import pytest
 
+from tests.lab.brokers import rabbit_server
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.conftest import rabbit_server
 from tests.own_worker.drill import new_drill
 
 pytestmark = pytest.mark.slow

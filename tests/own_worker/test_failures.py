@@ -5,9 +5,9 @@ import random
 
 import pytest
 
+from tests.lab.brokers import rabbit_server
 from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.conftest import rabbit_server
 from tests.own_worker.drill import new_drill
 
 pytestmark = pytest.mark.slow

@@ -14,7 +14,7 @@ from operations import testing
 from operations.models import Operation, StoredSchedule
 from purchases.models import Purchase
 from tests.lab.accepting import owner
-from tests.operations.admin.conftest import chief
+from tests.lab.staff import chief
 from tests.operations.operators.dead_letters.dead import die
 from tests.purchases.market import KIND, error_code
 

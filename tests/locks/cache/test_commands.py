@@ -12,9 +12,9 @@ from locks.cache import invalidation_records
 from sekali.conf import conf
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Counter
+from tests.lab.spare_servers import SpareServers
 from tests.locks.cache.cached_counter import CachedCounter
 from tests.locks.command_output import output_of, refused
-from tests.locks.conftest import SpareServers
 
 
 def wait_since(seconds: float) -> None:

@@ -7,10 +7,10 @@ import pytest
 from locks import Lease
 from locks.leases.backends.valkey.server import server_for
 from locks.leases.metrics import totals
+from tests.lab.leases import wake_the_renewal_thread
 from tests.lab.proxy import Proxy
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
-from tests.locks.leases.conftest import wake_the_renewal_thread
 from tests.locks.leases.holder_process import HolderProcess, in_a_child
 
 pytestmark = pytest.mark.slow

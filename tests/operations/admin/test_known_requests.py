@@ -10,8 +10,8 @@ from rest_framework.response import Response
 
 from operations.admin import IdempotencyRecordAdmin, OperationAdmin
 from operations.models import StoredResponse
+from tests.lab.idempotent_site import IdempotentSite
 from tests.operations.admin.call_pages import LIST
-from tests.operations.http.idempotency.site import IdempotentSite
 from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]

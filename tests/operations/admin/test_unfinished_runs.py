@@ -24,8 +24,11 @@ from operations.store.claiming import claims
 from operations.store.ended import dead_letters
 from operations.store.ending import rescue
 from operations.store.housekeeping import ledger_totals
-from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
-from tests.contract.jobs import fresh
+from tests.lab.durable.applications import _own_applications, durable_app  # noqa: F401
+from tests.lab.jobs import (
+    fresh,
+    jobs,  # noqa: F401
+)
 from tests.lab.waiting import wait_until
 from tests.operations.operators.dead_letters.pages import read
 

@@ -11,9 +11,8 @@ from playwright.sync_api import expect
 
 from operations.api import idempotent
 from tests.lab.chromium import browser, new_context, picture
+from tests.lab.idempotent_site import save, saved, site
 from tests.lab.waiting import PATIENCE
-from tests.operations.http.idempotency.conftest import site
-from tests.operations.http.idempotency.site import save, saved
 
 __all__ = ["browser", "site"]
 

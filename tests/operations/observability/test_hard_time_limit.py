@@ -10,8 +10,11 @@ from operations.celery.main.requests import StoredRequest
 from operations.celery.tasks import declaration
 from operations.store.claiming import claims
 from operations.store.ending import rescue
-from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
-from tests.contract.jobs import fresh
+from tests.lab.durable.applications import _own_applications, durable_app  # noqa: F401
+from tests.lab.jobs import (
+    fresh,
+    jobs,  # noqa: F401
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds")]
 

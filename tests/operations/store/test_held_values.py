@@ -18,10 +18,10 @@ from operations.models import HeldValue, KindControl, Operation, RateStart, Rate
 from operations.running.dispatch import duties
 from operations.running.dispatch.dispatcher import Dispatcher
 from operations.store.claiming import held_values, rate_turns, rates
-from tests.contract.jobs import Operations, Tasks, act_as_child
+from tests.lab.durable.applications import _own_applications, durable_app
+from tests.lab.jobs import Operations, Tasks, act_as_child
 from tests.lab.limited_service import pass_time, service
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 from tests.operations.running.attempts.running import sql
 from tests.operations.store.steps import in_thread, pull
 from tests.operations.store.strict_kind import claim

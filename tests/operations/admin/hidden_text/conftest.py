@@ -2,9 +2,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from tests.operations.admin.conftest import chief, staff
+from tests.lab.durable.applications import _own_applications, durable_app
+from tests.lab.staff import chief, staff
 from tests.operations.admin.hidden_text import markers
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 from tests.operations.celery.tasks.console_tasks import task
 
 __all__ = ["_own_applications", "chief", "durable_app", "staff", "task"]

@@ -12,7 +12,7 @@ from operations import Refused, operation, testing
 from operations.celery.tasks import declaration
 from operations.models import Operation, ReplayRun
 from operations.store.controls.audit import Author
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.operators.dead_letters.dead import advance
 
 ADA = Author("ada")

@@ -14,7 +14,7 @@ from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration
 from operations.models import Chord, DeadLetter
 from operations.store.ended import dead_letters
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 
 
 class Tasks:

@@ -7,7 +7,7 @@ import pytest
 from operations import Refused, testing
 from operations.models import DeadLetter
 from tests.lab.commands import command
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 
 SECRET = "open-sesame"
 CANCEL = "sekali", "calls", "bulk-cancel", "--reason=Mistake"

@@ -7,8 +7,8 @@ from django.db.models.functions import Now
 
 from operations.celery.dispatcher import dispatching
 from operations.models import Operation
+from tests.lab import durable as celery_tasks
 from tests.lab.nodes import add_node
-from tests.operations.celery import tasks as celery_tasks
 
 
 @pytest.fixture

@@ -33,9 +33,9 @@ from operations.store.database import agenda, execute, finds
 from operations.store.database.dedicated import new_connection
 from operations.store.database.swapping import as_default
 from tests.lab.accepting import operator
+from tests.lab.durable import declare
 from tests.lab.nodes import add_node
 from tests.lab.rounds import rounds_of, run_rounds
-from tests.operations.celery.tasks import declare
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 

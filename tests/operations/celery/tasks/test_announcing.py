@@ -21,7 +21,7 @@ from operations.store.claiming import claims
 from operations.store.database import DatabaseUnavailable
 from operations.store.ending import announcements, rescue
 from operations.store.waiting import delivery, expiry
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.echo_app import take
 
 

@@ -16,9 +16,9 @@ from operations.models import Operation, ReplayRun
 from operations.operators.bulk_actions import call_filter, run_preview, stored
 from operations.operators.search.filter_remarks import remarks
 from tests.lab.commands import command
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST, confirm, found
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.bulk_runs import states
 from tests.operations.celery.tasks.console_tasks import preview
 from tests.operations.operators.dead_letters.dead import advance

@@ -19,8 +19,8 @@ from operations.store.database import fetch_all
 from operations.store.shared_sql import BACKLOG
 from sekali import discovery
 from tests.lab import accepting
+from tests.lab.durable import declare
 from tests.lab.query_plans import explained
-from tests.operations.celery.tasks import declare
 from tests.operations.operators.controls.pausing import PAGE, kinds
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("own_kinds", "database", "locks")]

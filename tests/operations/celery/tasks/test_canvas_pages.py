@@ -12,7 +12,7 @@ from django.core.management import CommandError, call_command
 from operations import testing
 from operations.celery.canvas import outline
 from operations.models import AuditEntry, DeadLetter, Operation
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.canvas_app import tasks
 
 __all__ = ["tasks"]

@@ -24,7 +24,7 @@ from operations.store.database.dedicated import dedicated
 from operations.store.ended import task_results
 from operations.store.ending import chords
 from tests.lab.accepting import operator
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.canvas_app import Tasks, tasks
 from tests.operations.celery.tasks.echo_app import take
 

@@ -8,9 +8,9 @@ from django.utils import timezone
 
 from operations import operation, testing
 from operations.models import Operation, ReplayRun
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST, confirm
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.bulk_runs import finish, states
 from tests.operations.operators.dead_letters.dead import advance, dead_letter
 from tests.operations.operators.dead_letters.pages import CARE, LETTERS, RUNS, read

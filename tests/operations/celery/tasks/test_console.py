@@ -22,8 +22,8 @@ from operations.operators.dead_letters.representation import LetterDetails, Lett
 from operations.operators.tasks import finding, terminating
 from tests.lab.commands import command
 from tests.lab.nodes import add_node
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST, found
-from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks.console_tasks import SECRET, dead, mail, task
 from tests.operations.operators.dead_letters.pages import GROUPS, LETTERS, read
 

@@ -9,8 +9,8 @@ from operations import testing
 from operations.models import Operation, ReplayRun
 from operations.operators.dead_letters.representation import LetterDetails
 from tests.lab.commands import command
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST, found
-from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks.console_tasks import SECRET, dead, mail, task
 from tests.operations.operators.dead_letters.pages import LETTERS, read
 

@@ -19,9 +19,9 @@ from operations.operators.search import argument_search
 from operations.operators.tasks.describing import arguments_line
 from operations.store.controls import kind_controls
 from tests.lab.accepting import operator, owner
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST, found
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.bulk_runs import command
 from tests.operations.operators.dead_letters.dead import KIND, advance, dead_letter, failure
 from tests.operations.operators.dead_letters.pages import CARE, GROUPS, LETTERS, read

@@ -6,7 +6,7 @@ from django.db import connection, transaction
 
 from operations import current_claim, operation, testing
 from operations.models import Operation
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 
 pytestmark = pytest.mark.slow
 

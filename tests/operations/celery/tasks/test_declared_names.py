@@ -10,10 +10,10 @@ from operations.formats import celery_kinds
 from operations.models import KindControl, Operation, Pause
 from operations.operators.diagnostics.doctor import causes
 from operations.store.controls import pauses
+from tests.lab import durable as tasks
 from tests.lab.accepting import operator
-from tests.operations.admin.conftest import chief, staff
+from tests.lab.staff import chief, staff
 from tests.operations.admin.hidden_text.crawler import crawl
-from tests.operations.celery import tasks
 from tests.operations.celery.tasks.bulk_runs import command
 
 __all__ = ["chief", "staff"]

@@ -20,7 +20,7 @@ from operations.store.claiming import claims
 from operations.store.ending import rescue
 from operations.store.ending.deferral import DEADLOCK
 from purchases.tasks import handle_stripe_event
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.worker_child import child, claim, replay
 from tests.operations.operators.dead_letters.command_line import command
 

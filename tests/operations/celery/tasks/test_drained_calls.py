@@ -36,8 +36,8 @@ from operations.store.controls.audit import Author
 from operations.store.ended import dead_letters, task_results
 from operations.store.ending import rescue
 from tests.lab.accepting import operator
+from tests.lab.durable import declare
 from tests.lab.waiting import PATIENCE
-from tests.operations.celery.tasks import declare
 
 pytestmark = pytest.mark.slow
 

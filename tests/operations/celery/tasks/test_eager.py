@@ -21,10 +21,10 @@ from operations.celery.eager import applying
 from operations.celery.tasks import declaration
 from operations.errors import BadResult, OperationNotFound
 from operations.models import DeadLetter, Operation
-from tests.contract.site import SubmitViewSite
+from tests.lab.durable.applications import closing
+from tests.lab.submit_site import SubmitViewSite
 from tests.lab.tenants import SEPARATE, tenant
 from tests.locks.cache.cached_function import declare
-from tests.operations.celery.tasks.conftest import closing
 
 pytestmark = pytest.mark.slow
 

@@ -18,8 +18,7 @@ from operations.models import DeadLetter, Step
 from operations.operators.dead_letters import review
 from operations.store.controls.audit import Author
 from operations.testing import drain
-from tests.contract.conftest import jobs
-from tests.contract.jobs import fresh
+from tests.lab.jobs import fresh, jobs
 
 __all__ = ["jobs"]
 

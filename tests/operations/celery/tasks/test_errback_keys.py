@@ -11,7 +11,7 @@ from operations.celery.dispatcher import endings
 from operations.celery.tasks import declaration
 from operations.models import Attempt, DeadLetter, Operation
 from operations.store.ended import dead_letters
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.callers import app
 
 __all__ = ["app"]

@@ -20,9 +20,9 @@ from operations.models import Attempt, DeadLetter, Operation, ReplayRun
 from operations.operators.bulk_actions import call_filter, progress, runs
 from operations.operators.bulk_actions.call_filter import Limits
 from operations.store.controls import kind_controls
+from tests.lab.staff import chief, staff
 from tests.lab.tenants import TENANT, tenant
 from tests.operations.admin.call_pages import LIST, confirmation, found, hidden_fields
-from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks.bulk_runs import (
     ADA,
     FAST,

@@ -11,9 +11,9 @@ from operations.celery.calls import publishing, receipts
 from operations.celery.dispatcher import dispatching
 from operations.celery.main import requeueing
 from operations.models import Operation
+from tests.lab.brokers import rabbit_server
 from tests.lab.waiting import wait_until
 from tests.operations.celery.tasks.echo_app import app, declare, echo, take, tasks_in
-from tests.operations.engine.broker.conftest import rabbit_server
 
 __all__ = ["app", "echo", "rabbit_server"]
 

@@ -10,8 +10,8 @@ from operations import testing
 from operations.admin.audit_text import sentence
 from operations.models import AuditEntry, DeadLetter, KindControl, Operation
 from tests.lab.commands import command
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.operations.operators.dead_letters.pages import GROUPS, LETTERS, read
 
 __all__ = ["chief", "staff"]

@@ -8,7 +8,7 @@ from django.db import OperationalError, transaction
 from operations.models import DeadLetter, Operation
 from operations.operators.dead_letters import finished
 from operations.store.ended import dead_letters
-from tests.operations.admin.conftest import chief, staff
+from tests.lab.staff import chief, staff
 from tests.operations.celery.tasks.worker_child import (
     RETRYING,
     attempts,

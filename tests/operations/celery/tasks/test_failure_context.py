@@ -25,7 +25,7 @@ from operations.models import Chord, Operation
 from operations.store.claiming import claims
 from operations.store.database import deadline
 from operations.store.ending import rescue
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.canvas_app import Tasks
 
 pytestmark = pytest.mark.slow

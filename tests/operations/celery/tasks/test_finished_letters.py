@@ -14,9 +14,9 @@ from locks import LeaseLost, leased
 from operations import operation, testing
 from operations.models import DeadLetter, ReplayRun
 from operations.operators.bulk_actions import run_preview
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.canvas_app import tasks
 from tests.operations.operators.dead_letters.command_line import command
 from tests.operations.operators.dead_letters.dead import advance

@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 
 from operations import testing
 from operations.celery.caller import waiting
-from tests.operations.celery import tasks as celery_tasks
+from tests.lab import durable as celery_tasks
 from tests.operations.celery.tasks.callers import app
 from tests.operations.celery.tasks.echo_app import declare
 

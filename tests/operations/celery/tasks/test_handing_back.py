@@ -15,9 +15,9 @@ from operations.admin.audit_text import sentence
 from operations.celery import make_durable
 from operations.models import AuditEntry, Operation
 from operations.store.ending import announcements
+from tests.lab.brokers import rabbit_server
 from tests.lab.waiting import wait_until
 from tests.operations.celery.tasks.echo_app import app, echo
-from tests.operations.engine.broker.conftest import rabbit_server
 
 __all__ = ["app", "echo", "rabbit_server"]
 

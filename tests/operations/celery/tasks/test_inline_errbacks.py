@@ -11,7 +11,7 @@ from django.db import connection, connections, transaction
 
 from operations.celery.caller import inline_errbacks
 from operations.models import Operation
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.worker_child import child, lose_session
 
 pytestmark = pytest.mark.slow

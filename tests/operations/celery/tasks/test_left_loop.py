@@ -7,8 +7,8 @@ import psycopg
 import pytest
 
 from operations.store.database import left_loop
+from tests.lab.durable import shop_project
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks import shop_project
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from operations.models import DeadLetter, Operation
 from operations.operators import listed_calls
 from tests.lab.accepting import accept
 from tests.lab.commands import command
+from tests.lab.staff import chief
 from tests.operations.admin.call_pages import ADMIN, LIST
-from tests.operations.admin.conftest import chief
 from tests.operations.celery.tasks.console_tasks import dead, mail, task
 from tests.operations.operators.dead_letters.dead import dead_letter, failure
 

@@ -10,7 +10,7 @@ from operations.celery.dispatcher import endings
 from operations.models import DeadLetter, Operation
 from operations.store.claiming import claims
 from operations.store.ending import rescue
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.canvas_app import tasks
 
 pytestmark = pytest.mark.slow

@@ -15,9 +15,9 @@ from django.db.transaction import TransactionManagementError
 from operations import current_claim, testing
 from operations.celery.tasks import broken_transactions
 from operations.models import Attempt, DeadLetter, Operation
-from tests.contract.jobs import Operations, fresh
+from tests.lab.durable import shop_project
+from tests.lab.jobs import Operations, fresh
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks import shop_project
 from tests.operations.celery.tasks.worker_child import child
 
 pytestmark = pytest.mark.slow

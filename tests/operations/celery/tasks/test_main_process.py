@@ -11,8 +11,8 @@ from kombu.utils.limits import TokenBucket
 from operations.celery.main.upkeep import Upkeep
 from operations.models import Heartbeat, Operation
 from operations.store.waiting import delivery
+from tests.lab.durable import declare
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks import declare
 
 pytestmark = pytest.mark.slow
 

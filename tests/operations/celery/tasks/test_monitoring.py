@@ -13,10 +13,10 @@ from operations.observability import process_counts
 from operations.observability.metrics import PUBLISHED
 from operations.operators.diagnostics.exporter import queue_metrics
 from operations.store.controls.backlog import Snapshot
+from tests.lab.brokers import rabbit_server
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.waiting import PATIENCE
 from tests.operations.celery.tasks.echo_app import app, echo
-from tests.operations.engine.broker.conftest import rabbit_server
 
 __all__ = ["app", "echo", "rabbit_server"]
 

@@ -14,8 +14,8 @@ from operations.celery.dispatcher import dispatching
 from operations.management import moving
 from operations.models import AuditEntry, Operation
 from operations.operators.diagnostics.doctor import fleet
+from tests.lab import durable as tasks
 from tests.lab.nodes import add_node
-from tests.operations.celery import tasks
 from tests.operations.celery.tasks.echo_app import app, declare, echo, take
 from tests.operations.running.attempts.running import elsewhere
 

@@ -24,8 +24,8 @@ from operations.celery.dispatcher import dispatching
 from operations.engine.attempts import executor
 from operations.models import Operation
 from operations.store.controls import kind_controls
+from tests.lab import durable as celery_tasks
 from tests.lab.accepting import operator
-from tests.operations.celery import tasks as celery_tasks
 from tests.operations.celery.tasks.callers import app, echo, either, sent, sql
 from tests.operations.celery.tasks.echo_app import resend, take
 

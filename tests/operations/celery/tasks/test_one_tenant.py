@@ -6,9 +6,9 @@ from operations import operation, testing
 from operations.models import ReplayRun
 from operations.operators.search.filter_remarks import HOW_VALUES_MATCH
 from tests.lab.commands import command
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
 from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import read
 

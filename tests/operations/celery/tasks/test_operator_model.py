@@ -28,7 +28,7 @@ from operations.operators.bulk_actions.letter_filter import LetterFilter
 from operations.store.claiming import map_calls
 from operations.store.controls import pause_set, pauses
 from operations.store.controls.audit import Author
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.operators.controls.pausing import kinds, time_passes
 from tests.operations.operators.dead_letters.dead import advance
 

@@ -21,7 +21,7 @@ from operations.models import DeadLetter, Operation
 from operations.store.ending import rescue
 from operations.store.housekeeping import ledger_totals
 from operations.store.waiting import outbox
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.worker_child import attempts, child, claim, replay
 
 __all__ = ["child"]

@@ -11,7 +11,7 @@ from operations.models import Operation
 from operations.operators.diagnostics.figures import kind_status, waiting
 from operations.store.claiming import claims, map_calls
 from operations.store.ending import deferral
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.operators.controls.pausing import kinds
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]

@@ -14,9 +14,9 @@ from operations.operators.diagnostics.figures import kind_status, waiting
 from operations.store.controls import kind_controls, pauses
 from operations.store.database import execute
 from operations.store.ending import deferral
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.lab.waiting import wait_until
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
 from tests.operations.operators.controls.pausing import PAGE, kinds, paused, starts, time_passes
 
 __all__ = ["chief", "staff"]

@@ -8,7 +8,7 @@ import pytest
 from operations.definitions.hidden import Filter
 from operations.models import Operation
 from operations.operators.search import argument_values, value_search
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 
 pytestmark = pytest.mark.slow
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.lab.durable.applications import SITE
 from tests.lab.waiting import PATIENCE
-from tests.operations.celery.tasks.conftest import SITE
 
 pytestmark = pytest.mark.slow
 

@@ -203,7 +203,7 @@ import django
 django.setup()
 from celery.contrib.testing.worker import start_worker
 from operations.models import Operation
-from tests.operations.celery.tasks.site.worker import app
+from tests.lab.durable.site.worker import app
 
 with start_worker(app, perform_ping_check=False):
     value = app.tasks["echo"].delay(1).get(timeout=100)

@@ -22,11 +22,12 @@ from operations.models import DeadLetter, Operation
 from operations.operators.diagnostics.doctor.examination import examine
 from operations.store.accepting import deployments
 from operations.store.waiting import unknown_kinds
+from tests.lab.brokers import rabbit_server
 from tests.lab.closed_port import CLOSED_PORT
+from tests.lab.durable.applications import closing
 from tests.lab.nodes import add_node
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks.conftest import closing
 from tests.operations.celery.tasks.echo_app import (
     app,
     declare,
@@ -36,7 +37,6 @@ from tests.operations.celery.tasks.echo_app import (
     take,
     tasks_in,
 )
-from tests.operations.engine.broker.conftest import rabbit_server
 
 pytestmark = pytest.mark.slow
 

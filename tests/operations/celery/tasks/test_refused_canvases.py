@@ -12,7 +12,7 @@ from operations import testing
 from operations.celery.caller import groups
 from operations.celery.calls import publishing, report
 from operations.models import Operation
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.backend_faults import configured, down
 from tests.operations.celery.tasks.canvas_app import tasks
 

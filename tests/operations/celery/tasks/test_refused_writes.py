@@ -4,7 +4,7 @@ import pytest
 
 from operations.operators.diagnostics.doctor import servers
 from tests.lab.closed_port import CLOSED_PORT
-from tests.locks.conftest import spare
+from tests.lab.spare_servers import spare
 from tests.operations.celery.tasks.echo_app import app
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]

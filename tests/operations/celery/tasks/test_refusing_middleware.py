@@ -10,7 +10,7 @@ from celery.exceptions import ChordError
 from operations import Refused, testing
 from operations.celery.calls import publishing
 from operations.models import Operation
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.canvas_app import Tasks
 from tests.operations.celery.tasks.worker_child import child
 

@@ -10,7 +10,7 @@ from operations import Refused, current_claim, testing
 from operations.models import Operation
 from operations.operators.bulk_actions import repeated_steps
 from sekali import hidden_text
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 
 pytestmark = pytest.mark.slow
 

@@ -5,8 +5,8 @@ import pytest
 from operations import KeyReused, testing
 from operations.models import DeadLetter, Operation, ReplayRun
 from operations.store.ended import last_arguments
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
+from tests.lab.staff import chief, staff
 from tests.operations.operators.dead_letters.command_line import command
 from tests.operations.operators.dead_letters.dead import advance
 from tests.operations.operators.dead_letters.pages import LETTERS, read

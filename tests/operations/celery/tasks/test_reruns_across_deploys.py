@@ -13,7 +13,7 @@ from operations.definitions import registry
 from operations.models import DeadLetter, Operation
 from operations.store.claiming import claims
 from operations.store.ending import rescue
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.store.steps import expire
 
 pytestmark = [pytest.mark.slow, pytest.mark.django_db]

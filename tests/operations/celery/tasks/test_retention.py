@@ -14,8 +14,8 @@ from operations.formats.stored_call import StoredCall
 from operations.models import Attempt, AuditEntry, DeadLetter, IdempotencyRecord, Operation
 from operations.store.ended import aged_letters
 from operations.store.housekeeping.prune import prune
+from tests.lab.durable import declare
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks import declare
 
 pytestmark = pytest.mark.slow
 
@@ -107,7 +107,7 @@ BRIEFLY = """
 from datetime import timedelta
 
 from operations.celery import make_durable
-from tests.operations.celery.tasks.site.worker import app
+from tests.lab.durable.site.worker import app
 
 moment = timedelta(seconds=0.1)
 make_durable(app, retention=moment, dead_letter_retention=moment)

@@ -8,7 +8,7 @@ from django.db import transaction
 from kombu.exceptions import OperationalError
 
 from operations.models import Operation
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 
 
 def send_reminder():

@@ -20,8 +20,8 @@ from operations.celery.tasks import declaration, missing
 from operations.definitions import registry
 from operations.models import DeadLetter, Operation
 from operations.store.ending import stored_wait
-from tests.contract.jobs import is_waiting
-from tests.operations.celery import tasks as celery_tasks
+from tests.lab import durable as celery_tasks
+from tests.lab.jobs import is_waiting
 from tests.operations.celery.tasks.echo_app import app, declare, echo, take, tasks_in
 from tests.operations.celery.tasks.worker_child import child
 

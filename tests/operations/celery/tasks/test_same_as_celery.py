@@ -5,8 +5,8 @@ from collections import Counter
 
 import pytest
 
+from tests.lab.durable import shop_project
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks import shop_project
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

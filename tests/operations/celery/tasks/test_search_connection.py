@@ -5,7 +5,7 @@ import pytest
 from operations.celery.calls import connections
 from tests.lab.closed_port import CLOSED_PORT
 from tests.lab.proxy import Proxy
-from tests.locks.conftest import spare
+from tests.lab.spare_servers import spare
 from tests.operations.celery.tasks.echo_app import app, declare, make_overdue, resend
 
 pytestmark = pytest.mark.slow

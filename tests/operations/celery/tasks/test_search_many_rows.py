@@ -10,8 +10,8 @@ from django.db import connection
 from operations.celery.calls import message
 from operations.models import Operation
 from operations.operators.tasks import finding
+from tests.lab.durable import declare
 from tests.lab.query_plans import explained
-from tests.operations.celery.tasks import declare
 
 pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 ROWS = int(os.environ.get("SEARCH_ROWS", "20000"))

@@ -32,8 +32,8 @@ from operations.operators.search import argument_values
 from operations.operators.tasks import finding
 from tests.lab.commands import command
 from tests.lab.scripted.caches import COUNTER
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST, found
-from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks.console_tasks import dead, task
 from tests.operations.operators.dead_letters.pages import GROUPS, LETTERS, read
 from tests.operations.running.attempts.running import listen

@@ -17,8 +17,8 @@ from operations.operators.bulk_actions.call_filter import Limits
 from operations.operators.bulk_actions.filter_fields import InvalidFilter
 from operations.operators.bulk_actions.representation import RunRepresentation
 from operations.operators.search import argument_values
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST, found, hidden_fields
-from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks.bulk_runs import (
     FAST,
     cancel_the_running_call,

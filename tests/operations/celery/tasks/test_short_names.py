@@ -8,9 +8,9 @@ from operations import operation, testing
 from operations.models import KindControl, Operation
 from operations.store.controls import kind_names
 from tests.lab.commands import command
+from tests.lab.durable import declare
+from tests.lab.staff import chief
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief
-from tests.operations.celery.tasks import declare
 from tests.operations.operators.dead_letters.pages import GROUPS, LETTERS
 
 __all__ = ["chief"]

@@ -30,10 +30,10 @@ from operations.running.dispatch import helper_threads, turns
 from operations.running.dispatch.presence import Presence, in_background
 from operations.store.claiming import claims
 from tests.lab.accepting import accept
+from tests.lab.durable import declare
+from tests.lab.durable.applications import closing
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.celery.tasks import declare
-from tests.operations.celery.tasks.conftest import closing
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database"), pytest.mark.new_database]
 

@@ -12,7 +12,7 @@ from django.contrib.auth.models import Group
 
 from operations.definitions import registry
 from operations.models import DeadLetter, Operation
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.canvas_app import tasks
 from tests.operations.celery.tasks.worker_child import child
 

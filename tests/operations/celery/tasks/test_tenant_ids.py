@@ -11,8 +11,8 @@ from operations.celery.caller import database, outages, revoking
 from operations.celery.caller.call import before_storing
 from operations.models import Operation
 from operations.store.database import DatabaseUnavailable
+from tests.lab import durable as tasks
 from tests.lab.tenants import tenant
-from tests.operations.celery import tasks
 from tests.operations.celery.tasks.echo_app import app, declare, echo
 
 __all__ = ["app", "echo"]

@@ -20,9 +20,9 @@ from operations.engine.attempts import executor
 from operations.models import Operation
 from operations.operators.tasks.by_hand import CallForm
 from operations.store.controls.audit import Author
+from tests.lab import durable as celery_tasks
 from tests.lab.connecting import connected_with
 from tests.lab.waiting import PATIENCE
-from tests.operations.celery import tasks as celery_tasks
 from tests.operations.celery.tasks.callers import app, echo, sent, sql, stored
 from tests.operations.celery.tasks.echo_app import declare
 from tests.operations.celery.tasks.rollbacks import audit, dropped, rolled_back

@@ -29,8 +29,8 @@ from operations.operators.search import argument_values
 from operations.operators.tasks import finding
 from operations.operators.tasks.describing import Call
 from tests.lab.commands import command
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief, staff
 from tests.operations.celery.tasks.console_tasks import SECRET, dead, task
 from tests.operations.celery.tasks.typed_values import NONE, reader, stored
 from tests.operations.operators.dead_letters.pages import LETTERS, read

@@ -31,12 +31,12 @@ from operations.store import neutralizing
 from operations.store.accepting import deployments
 from operations.store.ending import unreported
 from tests.lab.closed_port import CLOSED_PORT
+from tests.lab.durable import declare
+from tests.lab.durable.applications import closing
+from tests.lab.staff import chief, staff
 from tests.operations.admin.call_pages import LIST
-from tests.operations.admin.conftest import chief, staff
-from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.backend_faults import REFUSED, configured, down
 from tests.operations.celery.tasks.canvas_app import tasks
-from tests.operations.celery.tasks.conftest import closing
 from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = pytest.mark.slow

@@ -19,7 +19,7 @@ from operations.celery.tasks import declaration
 from operations.models import DeadLetter, Operation
 from operations.store.claiming import claims
 from operations.store.ending import rescue
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
 from tests.operations.celery.tasks.backend_faults import down
 from tests.operations.celery.tasks.echo_app import take
 from tests.operations.celery.tasks.worker_child import child, claim, replay

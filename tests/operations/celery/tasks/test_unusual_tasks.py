@@ -17,9 +17,10 @@ from operations.celery.child import tracing
 from operations.models import DeadLetter, Operation
 from operations.store.ended import dead_letters
 from operations.testing import drain
-from tests.contract.conftest import jobs, site
+from tests.lab.durable import declare
+from tests.lab.jobs import jobs
+from tests.lab.submit_site import site
 from tests.locks.cache.cached_counter import CachedCounter
-from tests.operations.celery.tasks import declare
 from tests.operations.celery.tasks.canvas_app import tasks
 from tests.operations.celery.tasks.console_tasks import preview
 

@@ -8,7 +8,7 @@ from django.db import IntegrityError, OperationalError, connection
 from operations.models import Attempt, DeadLetter, Operation
 from operations.store.claiming import claims
 from operations.store.ended import dead_letters
-from tests.contract.jobs import Tasks, act_as_child
+from tests.lab.jobs import Tasks, act_as_child
 
 RETRYING = {
     "autoretry_for": (OperationalError, IntegrityError),

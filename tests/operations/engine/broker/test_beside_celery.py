@@ -3,8 +3,8 @@
 import pytest
 
 from operations.models import Operation
+from tests.lab.durable import shop_project
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks import shop_project
 
 pytestmark = [pytest.mark.release, pytest.mark.new_database]
 

@@ -15,13 +15,13 @@ import pytest
 from psycopg import sql
 
 from operations.observability.repeated_lines import FIRST_PAUSE
+from tests.lab.brokers import Platform
 from tests.lab.process import Process
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import ROLE, PostgresServer, ValkeyServer
 from tests.lab.waiting import wait_until
 from tests.operations.api.client import Client, new_client
-from tests.operations.engine.broker.conftest import Platform
 
 pytestmark = [pytest.mark.slow, pytest.mark.new_database]
 

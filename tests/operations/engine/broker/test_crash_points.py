@@ -16,14 +16,14 @@ from django.db import connection
 from operations.calling.broker.errors import BrokerUnavailable
 from operations.http.tokens import issue
 from tests.lab.accepting import accept
+from tests.lab.bad_messages import KIND
+from tests.lab.brokers import Platform
 from tests.lab.crash import Crash
 from tests.lab.outcome import expect_done_once
 from tests.lab.process import Process
 from tests.lab.suites import in_ci_on
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.lab.without_tls import WITHOUT_TLS
-from tests.operations.engine.broker.bad_messages import KIND
-from tests.operations.engine.broker.conftest import Platform
 
 pytestmark = [
     pytest.mark.slow,

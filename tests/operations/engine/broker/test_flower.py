@@ -5,10 +5,10 @@ import pytest
 
 from deploy.local.ports import HOST
 from tests.lab.accepting import accept, owner
+from tests.lab.bad_messages import KIND
+from tests.lab.brokers import Platform
 from tests.lab.processes import FLOWER_LOGIN, answers
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import KIND
-from tests.operations.engine.broker.conftest import Platform
 from tests.operations.engine.pulling.guest_project import django, run, start
 from tests.operations.operators.dead_letters.dead import many_dead_letters
 

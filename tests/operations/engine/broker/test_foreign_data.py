@@ -11,8 +11,8 @@ from operations.engine.broker.messages import queue_name
 from operations.models import Operation
 from operations.running.dispatch.dispatcher import Dispatcher
 from tests.lab.accepting import accept
+from tests.lab.bad_messages import KIND
 from tests.lab.services import ValkeyServer
-from tests.operations.engine.broker.bad_messages import KIND
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 

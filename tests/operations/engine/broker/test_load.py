@@ -9,12 +9,12 @@ import pytest
 from operations.calling.broker.errors import BrokerUnavailable
 from operations.models import Operation
 from tests.lab.accepting import accept, owner
+from tests.lab.bad_messages import KIND
+from tests.lab.brokers import Platform
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.scripted.models import Effect
 from tests.lab.suites import in_ci_on
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import KIND
-from tests.operations.engine.broker.conftest import Platform
 
 pytestmark = [
     pytest.mark.slow,

@@ -7,10 +7,10 @@ import pytest
 
 from operations.models import Attempt, Operation
 from tests.lab.accepting import accept
+from tests.lab.bad_messages import KIND
+from tests.lab.brokers import Platform
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import KIND
-from tests.operations.engine.broker.conftest import Platform
 
 pytestmark = pytest.mark.slow
 

@@ -18,13 +18,13 @@ from operations.models import Operation
 from operations.operators.diagnostics.doctor.servers import check_broker
 from operations.store.waiting.messages import Envelope
 from tests.lab.accepting import accept
+from tests.lab.bad_messages import KIND, QUEUE
+from tests.lab.brokers import declare
 from tests.lab.processes import Stack
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.services import Lab, ValkeyServer
 from tests.lab.threads import together
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import KIND, QUEUE
-from tests.operations.engine.broker.conftest import declare
 from tests.operations.engine.pulling.guest_project import run, start
 
 pytestmark = [pytest.mark.slow, pytest.mark.new_database]

@@ -4,10 +4,10 @@ import pytest
 
 from operations.calling.broker.errors import BrokerUnavailable
 from tests.lab.accepting import backlog
+from tests.lab.bad_messages import KIND
+from tests.lab.brokers import Platform, declare
 from tests.lab.rabbitmq import RabbitServer
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import KIND
-from tests.operations.engine.broker.conftest import Platform, declare
 
 pytestmark = pytest.mark.slow
 

@@ -8,6 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from operations.models import Attempt, DeadLetter, Operation
+from tests.lab.brokers import Platform
 from tests.lab.buyers import Buyers
 from tests.lab.newer_version.accepting import NEWER, accept_newer
 from tests.lab.process import Process
@@ -15,7 +16,6 @@ from tests.lab.processes import Stack
 from tests.lab.proxy import Proxy
 from tests.lab.scripted.models import Effect
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.conftest import Platform
 
 pytestmark = pytest.mark.release
 

@@ -3,10 +3,10 @@
 import pytest
 
 from operations.models import Attempt, DeadLetter
+from tests.lab.bad_messages import KIND, everywhere
+from tests.lab.brokers import Platform
 from tests.lab.process import members
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import KIND, everywhere
-from tests.operations.engine.broker.conftest import Platform
 
 pytestmark = pytest.mark.slow
 

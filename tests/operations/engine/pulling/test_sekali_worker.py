@@ -13,9 +13,9 @@ from django.core.management import CommandError, call_command
 
 from deploy.local import TREE
 from operations.engine.broker import own_application
+from tests.lab.bad_messages import message_of
 from tests.lab.process import is_gone
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import message_of
 from tests.operations.engine.pulling.guest_project import django, run, start, store
 
 pytestmark = pytest.mark.slow

@@ -10,7 +10,7 @@ from django.shortcuts import redirect
 from django.test import Client
 from django.urls import clear_url_caches, path
 
-from tests.operations.http.idempotency.site import save
+from tests.lab.idempotent_site import save
 
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",

@@ -11,9 +11,9 @@ from django.db.models import F
 
 from operations.api import idempotent
 from operations.models import StoredResponse
+from tests.lab.idempotent_site import closing
 from tests.lab.waiting import PATIENCE
 from tests.operations.http.idempotency.browser import HTMX, NAVIGATION, add
-from tests.operations.http.idempotency.site import closing
 
 KEY = "0f8fad5b-d9cb-469f-a165-70867728950e"
 INPUT = f'<input name="idempotency_key" value="{KEY}">'

@@ -1,17 +1,12 @@
 import pytest
 from django.db import connection
 
-from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
+from tests.lab.durable.applications import _own_applications, durable_app  # noqa: F401
+from tests.lab.idempotent_site import site
+from tests.lab.jobs import jobs  # noqa: F401
 from tests.operations.http.idempotency.browser import MIDDLEWARE, Browser
-from tests.operations.http.idempotency.site import IdempotentSite
 
-
-@pytest.fixture
-def site(database, settings):
-    settings.MIDDLEWARE = []
-    settings.ALLOWED_HOSTS = ["*"]
-    settings.ROOT_URLCONF = IdempotentSite()
-    return settings.ROOT_URLCONF
+__all__ = ["site"]
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ from django.views import View
 from operations.api import idempotent
 from operations.http.idempotency.form_protection import Ending, Unprotected
 from operations.observability import logs
+from tests.lab.idempotent_site import Open, save
 from tests.operations.http.idempotency.browser import HTMX, NAVIGATION, add
-from tests.operations.http.idempotency.site import Open, save
 
 LARGE = "x" * (2**20 + 1)
 WITHOUT_TOKEN = {"csrfmiddlewaretoken": ""}

@@ -27,8 +27,8 @@ from operations.api import idempotent
 from operations.models import Operation
 from operations.observability import logs
 from operations.testing import resend_requests
+from tests.lab.idempotent_site import JSON, closing, code_of, is_replay, saved
 from tests.lab.waiting import PATIENCE
-from tests.operations.http.idempotency.site import JSON, closing, code_of, is_replay, saved
 
 pytestmark = pytest.mark.slow
 

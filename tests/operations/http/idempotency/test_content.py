@@ -15,7 +15,7 @@ from rest_framework.response import Response
 
 from operations.definitions import seals
 from operations.models import StoredResponse
-from tests.operations.http.idempotency.site import JSON, code_of, is_replay, save, saved
+from tests.lab.idempotent_site import JSON, code_of, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

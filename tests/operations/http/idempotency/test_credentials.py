@@ -12,7 +12,7 @@ from rest_framework.authentication import BaseAuthentication
 
 from operations.api import idempotent
 from operations.models import ApiToken, StoredResponse
-from tests.operations.http.idempotency.site import code_of, is_replay, save, saved
+from tests.lab.idempotent_site import code_of, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from rest_framework.views import APIView
 
 from operations.api import SubmitView, idempotent
 from operations.api.checks import check_views
-from tests.operations.http.idempotency.site import (
+from tests.lab.idempotent_site import (
     GroupFields,
     Groups,
     Open,

@@ -4,7 +4,7 @@ import pytest
 from rest_framework.response import Response
 
 from operations.models import StoredResponse
-from tests.operations.http.idempotency.site import code_of, is_replay, save, saved
+from tests.lab.idempotent_site import code_of, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -15,7 +15,7 @@ from rest_framework.response import Response
 from locks import Lease
 from operations.api import idempotent
 from operations.models import Operation, Requests, StoredResponse
-from tests.operations.http.idempotency.site import (
+from tests.lab.idempotent_site import (
     Open,
     OwnDispatch,
     OwnTransaction,

@@ -14,6 +14,14 @@ from django.views.decorators.csrf import csrf_exempt
 from operations.api import idempotent
 from operations.http.idempotency import second_click
 from operations.models import Requests, StoredResponse
+from tests.lab.idempotent_site import (
+    closing,
+    code_of,
+    elsewhere,
+    is_replay,
+    save,
+    saved,
+)
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.http.idempotency.browser import (
     HTMX,
@@ -32,14 +40,6 @@ from tests.operations.http.idempotency.clicks import (
     let_pass,
     send,
     waiting_clicks,
-)
-from tests.operations.http.idempotency.site import (
-    closing,
-    code_of,
-    elsewhere,
-    is_replay,
-    save,
-    saved,
 )
 
 pytestmark = pytest.mark.slow

@@ -31,6 +31,7 @@ from operations.api import idempotent
 from operations.models import Requests, StoredResponse
 from operations.store.housekeeping.prune import prune
 from operations.testing import resend_requests
+from tests.lab.idempotent_site import closing, is_replay, save, saved
 from tests.lab.waiting import PATIENCE
 from tests.operations.http.idempotency.browser import (
     MIDDLEWARE,
@@ -39,7 +40,6 @@ from tests.operations.http.idempotency.browser import (
     use_templates,
 )
 from tests.operations.http.idempotency.clicks import let_pass
-from tests.operations.http.idempotency.site import closing, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

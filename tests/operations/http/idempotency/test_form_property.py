@@ -18,6 +18,7 @@ from django.urls import path
 from operations.api import idempotent
 from operations.http.idempotency.form_result import FormResult
 from operations.models import Operation
+from tests.lab.idempotent_site import closing, save, saved
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.http.idempotency.browser import (
     MIDDLEWARE,
@@ -27,7 +28,6 @@ from tests.operations.http.idempotency.browser import (
     use_templates,
 )
 from tests.operations.http.idempotency.clicks import waiting_clicks
-from tests.operations.http.idempotency.site import closing, save, saved
 
 STORAGES = ["fallback.FallbackStorage", "session.SessionStorage"]
 

@@ -19,6 +19,7 @@ from operations.http.idempotency import form_protection
 from operations.http.idempotency.form_protection import Ending, Unprotected
 from operations.testing import resend_requests
 from tests.lab.connecting import on_sqlite
+from tests.lab.idempotent_site import Open, is_replay, saved
 from tests.operations.http.idempotency.browser import HTMX, NAVIGATION, Browser, add, use_templates
 from tests.operations.http.idempotency.form_views import (
     EXITS,
@@ -29,7 +30,6 @@ from tests.operations.http.idempotency.form_views import (
     status,
     streamed,
 )
-from tests.operations.http.idempotency.site import Open, is_replay, saved
 
 pytestmark = pytest.mark.slow
 

@@ -20,6 +20,7 @@ from operations.http.idempotency import second_click
 from operations.http.idempotency.form_session import SessionWatch
 from operations.models import StoredResponse
 from operations.testing import resend_requests
+from tests.lab.idempotent_site import closing, is_replay, save, saved
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.http.idempotency.browser import (
     MIDDLEWARE,
@@ -31,7 +32,6 @@ from tests.operations.http.idempotency.browser import (
 )
 from tests.operations.http.idempotency.clicks import first_click_running, let_pass, waiting_clicks
 from tests.operations.http.idempotency.form_views import checkout, failing_hook, fill_cart, shop
-from tests.operations.http.idempotency.site import closing, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -11,6 +11,7 @@ from django.views.decorators.csrf import csrf_exempt
 from operations.api import idempotent
 from operations.http.idempotency import forms, second_click
 from tests.lab.connecting import on_sqlite
+from tests.lab.idempotent_site import is_replay, save, saved
 from tests.lab.waiting import wait_until
 from tests.operations.http.idempotency.browser import HTMX, NAVIGATION, Browser, add, use_sessions
 from tests.operations.http.idempotency.clicks import (
@@ -31,7 +32,6 @@ from tests.operations.http.idempotency.form_views import (
     shop,
     streamed,
 )
-from tests.operations.http.idempotency.site import is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -24,10 +24,10 @@ from operations.http.idempotency import forms, second_click
 from operations.models import StoredResponse
 from operations.models.stored_response import has_public_id
 from operations.testing import resend_requests
+from tests.lab.idempotent_site import closing, is_replay, save, saved
 from tests.lab.waiting import wait_until
 from tests.operations.http.idempotency.browser import NAVIGATION, add
 from tests.operations.http.idempotency.clicks import first_click_running, let_pass, waiting_clicks
-from tests.operations.http.idempotency.site import closing, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -15,8 +15,8 @@ from operations.api import idempotent
 from operations.http.idempotency import second_click
 from operations.models import StoredResponse
 from operations.testing import resend_requests
+from tests.lab.idempotent_site import is_replay, save, saved
 from tests.operations.http.idempotency.browser import HTMX, NAVIGATION, add, use_templates
-from tests.operations.http.idempotency.site import is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -8,9 +8,9 @@ from django.test import Client
 from rest_framework.response import Response
 
 from operations.api import idempotent
+from tests.lab.idempotent_site import is_replay, save, saved
 from tests.operations.http.idempotency.browser import MIDDLEWARE, SESSION_ENGINES, use_sessions
 from tests.operations.http.idempotency.clicks import KEY, let_pass
-from tests.operations.http.idempotency.site import is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

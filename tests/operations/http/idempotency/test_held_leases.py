@@ -11,7 +11,7 @@ from rest_framework.generics import CreateAPIView
 
 from locks import Lease, leased
 from operations.api import idempotent
-from tests.operations.http.idempotency.site import (
+from tests.lab.idempotent_site import (
     GroupFields,
     code_of,
     elsewhere,

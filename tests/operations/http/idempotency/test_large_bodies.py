@@ -14,7 +14,7 @@ from operations.definitions import seals
 from operations.http.idempotency import canonical_json
 from operations.http.idempotency.content import Content, fingerprint
 from operations.models import StoredResponse
-from tests.operations.http.idempotency.site import JSON, is_replay
+from tests.lab.idempotent_site import JSON, is_replay
 
 pytestmark = pytest.mark.slow
 

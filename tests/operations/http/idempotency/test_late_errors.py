@@ -8,7 +8,7 @@ from rest_framework.response import Response
 from locks import Lease, LeaseLost, transaction_end
 from locks.leases.forced_release import force_release
 from operations.models import StoredResponse
-from tests.operations.http.idempotency.site import (
+from tests.lab.idempotent_site import (
     Open,
     OwnDispatch,
     create,

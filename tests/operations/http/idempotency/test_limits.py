@@ -13,8 +13,8 @@ from rest_framework.response import Response
 
 from locks import Lease
 from operations.operators.controls import unknown_outcomes
+from tests.lab.idempotent_site import Open, code_of, elsewhere, save, saved
 from tests.lab.waiting import wait_until
-from tests.operations.http.idempotency.site import Open, code_of, elsewhere, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -6,7 +6,7 @@ from rest_framework.response import Response
 
 from operations.admin import search
 from operations.models import Operation
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app
+from tests.lab.durable.applications import _own_applications, durable_app
 from tests.operations.celery.tasks.echo_app import declare, take
 
 pytestmark = pytest.mark.slow

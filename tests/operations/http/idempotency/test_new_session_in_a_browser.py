@@ -12,10 +12,10 @@ from playwright.sync_api import expect
 
 from operations.api import idempotent
 from tests.lab.chromium import browser, new_context, picture
+from tests.lab.idempotent_site import save, saved
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.http.idempotency.browser import MIDDLEWARE, use_templates
 from tests.operations.http.idempotency.clicks import waiting_clicks
-from tests.operations.http.idempotency.site import save, saved
 
 __all__ = ["browser"]
 

@@ -10,6 +10,7 @@ from django.views.decorators.csrf import csrf_exempt
 from operations.api import idempotent
 from operations.http.idempotency import second_click
 from operations.testing import resend_requests
+from tests.lab.idempotent_site import is_replay, save, saved
 from tests.operations.http.idempotency.browser import (
     HTMX,
     MIDDLEWARE,
@@ -21,7 +22,6 @@ from tests.operations.http.idempotency.browser import (
 )
 from tests.operations.http.idempotency.clicks import first_click_running, keyed, let_pass, send
 from tests.operations.http.idempotency.form_views import reports
-from tests.operations.http.idempotency.site import is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

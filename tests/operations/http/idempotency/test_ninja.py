@@ -17,7 +17,7 @@ from ninja.testing import TestClient
 from operations.api import idempotent
 from operations.models import StoredResponse
 from operations.testing import resend_requests
-from tests.operations.http.idempotency.site import code_of, is_replay, save, saved
+from tests.lab.idempotent_site import code_of, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ from ninja_extra import NinjaExtraAPI, api_controller, permissions, route
 
 from operations.api import idempotent
 from operations.testing import resend_requests
-from tests.operations.http.idempotency.site import code_of, is_replay, save, saved
+from tests.lab.idempotent_site import code_of, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

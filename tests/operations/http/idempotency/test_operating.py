@@ -18,7 +18,7 @@ from operations.operators.controls import unknown_outcomes
 from operations.operators.erasure import personal_data
 from operations.store.controls.audit import Author
 from operations.store.housekeeping import prune
-from tests.operations.http.idempotency.site import is_replay
+from tests.lab.idempotent_site import is_replay
 
 pytestmark = pytest.mark.slow
 

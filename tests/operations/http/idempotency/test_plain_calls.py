@@ -15,7 +15,7 @@ from rest_framework.response import Response
 
 from operations.api import idempotent
 from operations.celery import make_durable
-from tests.operations.http.idempotency.site import Open, OwnTransaction, elsewhere, save, saved
+from tests.lab.idempotent_site import Open, OwnTransaction, elsewhere, save, saved
 
 
 def work(number): ...

@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection
 
-from tests.operations.http.idempotency.site import OwnTransaction, is_replay, save, saved
+from tests.lab.idempotent_site import OwnTransaction, is_replay, save, saved
 
 pytestmark = pytest.mark.new_database
 

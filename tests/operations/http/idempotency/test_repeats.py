@@ -22,8 +22,7 @@ from rest_framework.views import exception_handler
 from operations.api import idempotent
 from operations.http.problem import ApiProblem
 from operations.models import StoredResponse
-from tests.lab.waiting import PATIENCE
-from tests.operations.http.idempotency.site import (
+from tests.lab.idempotent_site import (
     Groups,
     Open,
     OwnDispatch,
@@ -35,6 +34,7 @@ from tests.operations.http.idempotency.site import (
     save,
     saved,
 )
+from tests.lab.waiting import PATIENCE
 
 pytestmark = pytest.mark.slow
 

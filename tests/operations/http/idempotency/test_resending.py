@@ -10,7 +10,7 @@ from rest_framework.test import APIRequestFactory
 
 from operations.api import idempotent
 from operations.testing import resend_requests
-from tests.operations.http.idempotency.site import Groups, is_replay, saved
+from tests.lab.idempotent_site import Groups, is_replay, saved
 
 pytestmark = pytest.mark.slow
 

@@ -17,7 +17,7 @@ from rest_framework.test import APIRequestFactory
 
 from operations.api import idempotent
 from operations.testing import resend_requests
-from tests.operations.http.idempotency.site import Open, save, saved
+from tests.lab.idempotent_site import Open, save, saved
 
 pytestmark = pytest.mark.slow
 

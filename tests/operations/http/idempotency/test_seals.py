@@ -9,7 +9,7 @@ from django.contrib.auth.models import User
 from operations.api import SubmitView
 from operations.definitions import seals
 from operations.models import IdempotencyRecord, Operation, StoredResponse
-from tests.operations.http.idempotency.site import is_replay
+from tests.lab.idempotent_site import is_replay
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from rest_framework.response import Response
 from operations.api import idempotent
 from operations.models import StoredResponse
 from operations.testing import resend_requests
-from tests.operations.http.idempotency.site import JSON, Open, code_of, is_replay, save, saved
+from tests.lab.idempotent_site import JSON, Open, code_of, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

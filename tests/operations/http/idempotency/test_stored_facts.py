@@ -17,7 +17,7 @@ from operations.api import idempotent
 from operations.calling.submission import calls_of_request
 from operations.models import Operation, StoredResponse
 from operations.observability import process_counts
-from tests.operations.http.idempotency.site import (
+from tests.lab.idempotent_site import (
     Open,
     OwnTransaction,
     code_of,

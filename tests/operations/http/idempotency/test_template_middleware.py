@@ -10,7 +10,7 @@ from rest_framework.response import Response
 from locks import LeaseHeld
 from operations.http import template_middleware
 from operations.models import StoredResponse
-from tests.operations.http.idempotency.site import JSON, is_replay, save, saved
+from tests.lab.idempotent_site import JSON, is_replay, save, saved
 
 pytestmark = pytest.mark.slow
 

@@ -14,7 +14,7 @@ from rest_framework.throttling import UserRateThrottle
 from locks import Lease, LeaseHeld
 from operations.http.idempotency import request as keyed
 from operations.models import Operation, StoredResponse
-from tests.operations.http.idempotency.site import (
+from tests.lab.idempotent_site import (
     Open,
     OwnDispatch,
     OwnTransaction,

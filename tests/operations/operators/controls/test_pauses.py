@@ -23,7 +23,7 @@ from operations.store.controls import kind_controls, pauses
 from operations.store.controls.pause_set import all_kinds, key_of
 from tests.lab.accepting import operator
 from tests.lab.data_migrations import convert
-from tests.operations.admin.conftest import chief, staff
+from tests.lab.staff import chief, staff
 from tests.operations.operators.controls.pausing import PAGE, kinds, paused, starts, time_passes
 
 __all__ = ["chief", "staff"]

@@ -1,7 +1,5 @@
 """The pages of the admin for dead letters, and reading them."""
 
-from collections.abc import Callable
-
 from django.test import Client
 
 LETTERS = "/admin/operations/deadletter/"
@@ -10,7 +8,6 @@ RUNS = "/admin/operations/replayrun/"
 CARE = {"reason": "mended", "canary": 0, "rate": 1_000, "failure_limit": 1}
 
 #: Logs a member of the staff in who has these permissions only.
-Login = Callable[..., Client]
 
 
 def read(client: Client, address: str) -> str:

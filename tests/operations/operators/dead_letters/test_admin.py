@@ -17,6 +17,7 @@ from pytest_django import Settings
 from operations.models import AuditEntry, DeadLetter, Operation, ReplayRun
 from operations.store.controls import kind_controls
 from tests.lab.accepting import operator, owner
+from tests.lab.staff import Login
 from tests.operations.operators.dead_letters.dead import (
     advance,
     dead_letter,
@@ -24,7 +25,7 @@ from tests.operations.operators.dead_letters.dead import (
     failure,
     many_dead_letters,
 )
-from tests.operations.operators.dead_letters.pages import CARE, GROUPS, LETTERS, RUNS, Login, read
+from tests.operations.operators.dead_letters.pages import CARE, GROUPS, LETTERS, RUNS, read
 from tests.operations.store.steps import state_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]

@@ -14,6 +14,7 @@ from pytest_django import Settings
 
 from operations.models import AuditEntry, DeadLetter, IdempotencyRecord, Operation, ReplayRun
 from tests.lab.accepting import accept, owner
+from tests.lab.staff import Login
 from tests.operations.operators.dead_letters.dead import (
     advance,
     dead_letter,
@@ -22,7 +23,7 @@ from tests.operations.operators.dead_letters.dead import (
     many_dead_letters,
     succeed,
 )
-from tests.operations.operators.dead_letters.pages import CARE, GROUPS, LETTERS, RUNS, Login, read
+from tests.operations.operators.dead_letters.pages import CARE, GROUPS, LETTERS, RUNS, read
 from tests.operations.store.steps import claim
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]

@@ -20,10 +20,10 @@ from operations.operators.tasks import terminating
 from operations.running.dispatch.presence import Presence
 from tests.lab.accepting import accept
 from tests.lab.commands import command
+from tests.lab.durable.applications import _own_applications, durable_app
+from tests.lab.staff import chief
 from tests.lab.waiting import PATIENCE, wait_until
 from tests.operations.admin.call_pages import LIST, confirmation
-from tests.operations.admin.conftest import chief
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app
 
 __all__ = ["_own_applications", "chief", "durable_app"]
 

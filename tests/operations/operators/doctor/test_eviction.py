@@ -6,7 +6,7 @@ from locks import Lease
 from operations.engine.broker import get_broker
 from operations.operators.diagnostics.doctor import servers
 from tests.lab.accepting import accept
-from tests.locks.conftest import spare  # noqa: F401
+from tests.lab.spare_servers import spare  # noqa: F401
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 

@@ -18,8 +18,8 @@ from operations.operators.diagnostics.exporter.collector import SekaliCollector
 from operations.operators.diagnostics.exporter.shared_count import SharedCount
 from operations.store.waiting import unknown_kinds
 from tests.lab.accepting import backlog
+from tests.lab.staff import staff
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.operators.dead_letters.conftest import staff
 from tests.operations.operators.dead_letters.pages import read
 
 __all__ = ["staff"]

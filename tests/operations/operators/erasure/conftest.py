@@ -1,2 +1,3 @@
-from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
-from tests.operations.http.idempotency.conftest import site  # noqa: F401
+from tests.lab.durable.applications import _own_applications, durable_app  # noqa: F401
+from tests.lab.idempotent_site import site  # noqa: F401
+from tests.lab.jobs import jobs  # noqa: F401

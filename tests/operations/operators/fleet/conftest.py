@@ -2,7 +2,7 @@ import pytest
 
 from operations.celery.tasks import declaration
 from operations.definitions import registry
-from tests.operations.celery.tasks.conftest import _own_applications, durable_app, site
+from tests.lab.durable.applications import _own_applications, durable_app, site
 
 __all__ = ["_own_applications", "durable_app", "site"]
 

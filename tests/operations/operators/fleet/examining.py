@@ -1,7 +1,7 @@
 """Asks the doctor for its findings, and prepares the jobs and settings that it examines."""
 
 from operations.operators.diagnostics.doctor import examine
-from tests.contract.jobs import Operations
+from tests.lab.jobs import Operations
 
 JOBS = Operations()
 IN_ORDER = {"resource": "{account}", "order": "fifo", "for_operation": {"retry_backoff": [900]}}

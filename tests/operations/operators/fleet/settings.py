@@ -1,6 +1,6 @@
 """The project of the tests of Celery tasks, with django-celery-beat and notifications."""
 
-from tests.operations.celery.tasks.site import settings as site
+from tests.lab.durable.site import settings as site
 
 SECRET_KEY, DATABASES = site.SECRET_KEY, site.DATABASES
 INSTALLED_APPS = [*site.INSTALLED_APPS, "django_celery_beat"]

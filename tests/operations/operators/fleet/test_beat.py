@@ -31,9 +31,9 @@ from operations.operators.dead_letters.no_retry import why_no_retry
 from operations.store.controls import kind_controls
 from operations.store.ended import dead_letters
 from tests.lab.accepting import operator
-from tests.operations.celery.tasks import declare
+from tests.lab.durable import declare
+from tests.lab.durable.applications import SITE
 from tests.operations.celery.tasks.bulk_runs import command
-from tests.operations.celery.tasks.conftest import SITE
 from tests.operations.celery.tasks.echo_app import take
 
 pytestmark = pytest.mark.slow

@@ -12,7 +12,7 @@ from operations.operators.diagnostics.figures import common_outage
 from operations.operators.diagnostics.notifications import rounds
 from operations.store.claiming import held_values
 from tests.lab.limited_service import service
-from tests.operations.admin.conftest import chief
+from tests.lab.staff import chief
 from tests.operations.operators.dead_letters.pages import read
 from tests.operations.operators.fleet.examining import IN_ORDER, JOBS, findings
 from tests.operations.operators.fleet.notifying import let_time_pass

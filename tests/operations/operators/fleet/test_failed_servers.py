@@ -15,7 +15,7 @@ from operations.celery.tasks import declaration
 from operations.models import Attempt, Operation
 from operations.operators.diagnostics.doctor import examine
 from tests.lab.nodes import add_node
-from tests.operations.admin.conftest import chief
+from tests.lab.staff import chief
 from tests.operations.operators.dead_letters.pages import read
 from tests.operations.operators.fleet.notifying import fail
 

@@ -22,9 +22,9 @@ from operations.operators.diagnostics.notifications import wording
 from operations.store.controls import pauses
 from operations.store.controls.audit import Author
 from tests.lab.commands import command
+from tests.lab.durable import declare
 from tests.lab.nodes import add_node
-from tests.operations.admin.conftest import chief
-from tests.operations.celery.tasks import declare
+from tests.lab.staff import chief
 
 __all__ = ["chief"]
 

@@ -13,9 +13,9 @@ from operations.models import BrokerMark, Heartbeat, KindControl, Node, Operatio
 from operations.models.node import BeatEntry, Notice
 from operations.operators.diagnostics.doctor.fleet import check_workers
 from operations.store.controls import workers
+from tests.lab.durable.applications import SITE
 from tests.lab.proxy import Proxy
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks.conftest import SITE
 from tests.operations.operators.fleet.examining import use_defaults
 
 pytestmark = pytest.mark.slow

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.operations.celery.tasks.conftest import SITE
+from tests.lab.durable.applications import SITE
 
 pytestmark = pytest.mark.slow
 

@@ -8,10 +8,10 @@ from django.db.models.functions import Now
 
 from operations.models import BrokerMark, Node, Operation
 from operations.operators.diagnostics.doctor import examine
+from tests.lab.durable.applications import SITE
 from tests.lab.nodes import add_node
 from tests.lab.services import ROLE
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks.conftest import SITE
 from tests.operations.store.steps import claim
 
 pytestmark = pytest.mark.slow

@@ -1,9 +1,13 @@
 import pytest
 from django.test import override_settings
 
-from tests.contract.conftest import _own_applications, durable_app, jobs  # noqa: F401
-from tests.operations.admin.conftest import chief, staff  # noqa: F401
-from tests.operations.http.idempotency.site import IdempotentSite
+from tests.lab.durable.applications import _own_applications, durable_app  # noqa: F401
+from tests.lab.idempotent_site import IdempotentSite
+from tests.lab.jobs import jobs  # noqa: F401
+from tests.lab.staff import (
+    chief,  # noqa: F401
+    staff,  # noqa: F401
+)
 
 
 class SiteBesideAdmin(IdempotentSite):

@@ -25,8 +25,8 @@ from operations.operators.diagnostics.exporter.fleet_metrics import late_work
 from operations.operators.erasure import personal_data
 from operations.store.housekeeping import prune
 from tests.docs.runbook import PAGES, verify_blocks
+from tests.lab.idempotent_site import closing, code_of, create, elsewhere
 from tests.lab.waiting import PATIENCE, wait_until
-from tests.operations.http.idempotency.site import closing, code_of, create, elsewhere
 from tests.operations.operators.dead_letters.pages import read
 from tests.operations.operators.erasure import erasing
 from tests.operations.operators.requests.rows import (

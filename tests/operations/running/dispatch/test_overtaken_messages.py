@@ -11,10 +11,10 @@ from operations.store.claiming import claims
 from operations.store.claiming.claimed_row import ClaimedRow
 from operations.store.waiting import outbox
 from tests.lab.accepting import accept
+from tests.lab.bad_messages import KIND
 from tests.lab.processes import Stack
 from tests.lab.services import ValkeyServer
 from tests.lab.waiting import wait_until
-from tests.operations.engine.broker.bad_messages import KIND
 
 
 @pytest.mark.parametrize("tells", [True, False], ids=["with time", "without"])

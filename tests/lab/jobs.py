@@ -2,11 +2,13 @@
 
 from datetime import timedelta
 
+import pytest
 from celery.app.trace import build_tracer
 from django.db.models import F
 from django.db.models.functions import Now
 
 from operations import operation
+from operations.celery import make_durable
 from operations.celery.calls import own_connection
 from operations.celery.calls.publishing import Ticket
 from operations.celery.child import run as child_run
@@ -131,3 +133,14 @@ def change(row, **values):
 
 def hold(row):
     return change(row, state="running", epoch=1, claimed_by="w", due_at=Now() + HOUR)
+
+
+@pytest.fixture(params=["operation", "task"])
+def jobs(request, database, broker, locks, cache_server, monkeypatch):
+    """Declares and runs jobs of one kind, with real commits and real servers."""
+    if request.param == "task":
+        act_as_child(monkeypatch)
+        app = request.getfixturevalue("durable_app")
+        make_durable(app, rerun_lost=True)  # as operations do
+        return Tasks(app)
+    return Operations()

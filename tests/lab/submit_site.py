@@ -1,5 +1,6 @@
 """A project's URLs with one ``SubmitView``, and a user who sends requests to it."""
 
+import pytest
 from django.contrib.auth.models import User
 from django.urls import clear_url_caches, include, path
 from rest_framework.test import APIClient
@@ -41,3 +42,10 @@ class SubmitViewSite:
         if self.user is not None:
             client.force_authenticate(self.user, self.auth)
         return client
+
+
+@pytest.fixture
+def site(database, cache_server, settings):
+    """Serves a job through a ``SubmitView``."""
+    settings.ROOT_URLCONF = SubmitViewSite()
+    return settings.ROOT_URLCONF

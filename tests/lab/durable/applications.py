@@ -1,3 +1,5 @@
+"""Fixtures that make an application, and a project with workers of its own."""
+
 import sys
 import warnings
 from collections import deque
@@ -15,10 +17,10 @@ from operations.celery.main import writes
 from operations.store.accepting import deployments
 from sekali import discovery
 from tests.host.installation import HostProject
+from tests.lab.durable.site.tasks import Notes, make_app
 from tests.lab.fixtures import DATABASE, make_available, use_database
-from tests.operations.celery.tasks.site.tasks import Notes, make_app
 
-SITE = "tests.operations.celery.tasks.site"
+SITE = "tests.lab.durable.site"
 
 
 @pytest.fixture(autouse=True)

@@ -3,7 +3,7 @@ from pathlib import Path
 
 from celery import bootsteps, signals
 
-from tests.operations.celery.tasks.site.tasks import Notes, make_app
+from tests.lab.durable.site.tasks import Notes, make_app
 
 notes = Notes(Path.cwd())
 app = make_app(os.environ["REDIS_URL"], notes, has_backend="NO_BACKEND" not in os.environ)

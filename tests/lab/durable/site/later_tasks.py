@@ -1,6 +1,6 @@
 """A task that a worker imports only at ``pool_restart``."""
 
-from tests.operations.celery.tasks.site.worker import app
+from tests.lab.durable.site.worker import app
 
 
 @app.task(name="later", shared=False)

@@ -3,6 +3,7 @@
 import uuid
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
 from django.contrib.auth.models import Group, User
 from django.db import connection, connections, transaction
 from django.urls import clear_url_caches, re_path
@@ -114,3 +115,11 @@ class IdempotentSite:
 
     def statuses(self, count=2, **options):
         return [self.send(**options).status_code for _ in range(count)]
+
+
+@pytest.fixture
+def site(database, settings):
+    settings.MIDDLEWARE = []
+    settings.ALLOWED_HOSTS = ["*"]
+    settings.ROOT_URLCONF = IdempotentSite()
+    return settings.ROOT_URLCONF
