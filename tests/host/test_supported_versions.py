@@ -27,9 +27,9 @@ TESTS = {
     "quick": (
         "--suite=quick",
         *FOLDERS,
-        "tests/operations/celery/tasks/test_project_worker.py",
-        "tests/operations/celery/tasks/test_statement_statistics.py",
-        "tests/operations/celery/tasks/test_stored_errbacks.py",
+        "tests/operations/celery/main/test_project_worker.py",
+        "tests/operations/celery/caller/test_statement_statistics.py",
+        "tests/operations/celery/caller/test_stored_errbacks.py",
         "tests/sekali/test_private_names.py",
     ),
     "slow": ("--suite=slow", "--suite=release", "--ignore-glob=*_in_a_browser.py", *FOLDERS),

@@ -20,7 +20,7 @@ pytest.register_assert_rewrite(
     "tests.operations.admin.call_pages",
     "tests.operations.api.expect",
     "tests.operations.running.attempts.step_handlers",
-    "tests.operations.celery.tasks.worker_child",
+    "tests.lab.durable.worker_child",
     "tests.operations.operators.erasure.erasing",
     "tests.operations.operators.exporter.scrape",
     "tests.operations.http.idempotency.clicks",

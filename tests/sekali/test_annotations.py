@@ -16,7 +16,7 @@ from operations.celery.calls.arguments import accepted_parameters
 from operations.operators.diagnostics import checks
 from operations.testing.faults import effects
 from tests.lab.durable.applications import durable_app
-from tests.operations.celery.tasks.bulk_runs import task
+from tests.lab.durable.bulk_runs import task
 from tests.operations.running.attempts.running import failures
 
 if TYPE_CHECKING:

@@ -14,9 +14,9 @@ from operations.models import DeadLetter, Operation, ReplayRun
 from tests.lab.admin_in_browser import HIDDEN_AT_THE_SIDE, send_password
 from tests.lab.chromium import browser, new_context
 from tests.lab.durable.applications import _own_applications, durable_app
+from tests.lab.durable.canvas_app import Tasks
 from tests.lab.waiting import PATIENCE
 from tests.operations.admin.call_pages import ADMIN
-from tests.operations.celery.tasks.canvas_app import Tasks
 from tests.operations.operators.dead_letters.dead import advance, dead_letter
 
 __all__ = ["_own_applications", "browser", "durable_app"]

@@ -3,9 +3,9 @@ from contextlib import ExitStack
 import pytest
 
 from tests.lab.durable.applications import _own_applications, durable_app
+from tests.lab.durable.console_tasks import task
 from tests.lab.staff import chief, staff
 from tests.operations.admin.hidden_text import markers
-from tests.operations.celery.tasks.console_tasks import task
 
 __all__ = ["_own_applications", "chief", "durable_app", "staff", "task"]
 

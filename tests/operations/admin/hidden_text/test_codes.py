@@ -13,8 +13,8 @@ from operations.operators.dead_letters import groups, review
 from operations.operators.diagnostics.exporter import operation_metrics
 from operations.operators.erasure import own_structure, personal_data
 from operations.store.housekeeping import ledger_totals
+from tests.lab.durable.bulk_runs import ADA, command
 from tests.lab.waiting import wait_until
-from tests.operations.celery.tasks.bulk_runs import ADA, command
 from tests.operations.operators.dead_letters.pages import read
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database", "locks")]

@@ -29,9 +29,9 @@ from operations.store.database import left_loop
 from operations.testing import drain
 from tests.docs.pages import blocks, read
 from tests.lab.durable import declare
+from tests.lab.durable.worker_child import child
 from tests.lab.waiting import PATIENCE
 from tests.locks.leases.holding import elsewhere
-from tests.operations.celery.tasks.worker_child import child
 
 __all__ = ["child"]
 

@@ -21,7 +21,7 @@ from operations.store.ending import rescue
 from operations.store.ending.deferral import DEADLOCK
 from purchases.tasks import handle_stripe_event
 from tests.lab.durable import declare
-from tests.operations.celery.tasks.worker_child import child, claim, replay
+from tests.lab.durable.worker_child import child, claim, replay
 from tests.operations.operators.dead_letters.command_line import command
 
 pytestmark = pytest.mark.slow

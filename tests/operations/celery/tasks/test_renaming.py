@@ -6,7 +6,7 @@ from rest_framework.test import APIRequestFactory, force_authenticate
 from operations.api import SubmitView
 from operations.celery.tasks import declaration
 from operations.models import Operation
-from tests.operations.celery.tasks.bulk_runs import command
+from tests.lab.durable.bulk_runs import command
 
 pytestmark = pytest.mark.slow
 

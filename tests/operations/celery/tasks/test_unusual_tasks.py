@@ -18,11 +18,11 @@ from operations.models import DeadLetter, Operation
 from operations.store.ended import dead_letters
 from operations.testing import drain
 from tests.lab.durable import declare
+from tests.lab.durable.canvas_app import tasks
+from tests.lab.durable.console_tasks import preview
 from tests.lab.jobs import jobs
 from tests.lab.submit_site import site
 from tests.locks.cache.cached_counter import CachedCounter
-from tests.operations.celery.tasks.canvas_app import tasks
-from tests.operations.celery.tasks.console_tasks import preview
 
 pytestmark = pytest.mark.slow
 

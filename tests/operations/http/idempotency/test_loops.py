@@ -7,7 +7,7 @@ from rest_framework.response import Response
 from operations.admin import search
 from operations.models import Operation
 from tests.lab.durable.applications import _own_applications, durable_app
-from tests.operations.celery.tasks.echo_app import declare, take
+from tests.lab.durable.echo_app import declare, take
 
 pytestmark = pytest.mark.slow
 

@@ -33,8 +33,8 @@ from operations.store.ended import dead_letters
 from tests.lab.accepting import operator
 from tests.lab.durable import declare
 from tests.lab.durable.applications import SITE
-from tests.operations.celery.tasks.bulk_runs import command
-from tests.operations.celery.tasks.echo_app import take
+from tests.lab.durable.bulk_runs import command
+from tests.lab.durable.echo_app import take
 
 pytestmark = pytest.mark.slow
 

@@ -20,7 +20,7 @@ from operations.store.accepting import deployments
 from operations.store.controls.audit import Author
 from operations.store.waiting import unknown_kinds
 from tests.lab.durable import declare
-from tests.operations.celery.tasks.bulk_runs import command
+from tests.lab.durable.bulk_runs import command
 from tests.operations.operators.dead_letters.pages import read
 from tests.operations.operators.fleet.notifying import (
     _healthy_project,

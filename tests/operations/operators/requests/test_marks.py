@@ -12,7 +12,7 @@ from django.utils import timezone
 from operations import testing
 from operations.celery.beat.process import Diary
 from operations.models import Attempt, Operation, Schedule
-from tests.operations.celery.tasks.bulk_runs import task
+from tests.lab.durable.bulk_runs import task
 from tests.operations.operators.dead_letters.pages import read
 from tests.operations.operators.requests.rows import CALLS, REQUESTS, stored
 
