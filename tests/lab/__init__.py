@@ -5,7 +5,12 @@
 ``own_kinds``          the fixture for tests that declare kinds, and a check of all others
 ``services``           PostgreSQL and Valkey servers, to be paused, killed and restarted
 ``rabbitmq``           the same for RabbitMQ
-``pgbouncer``          the same for pgbouncer
+``brokers``            the fixtures that run a test on Redis and on RabbitMQ
+``spare_servers``      further Valkey servers
+``durable``            Celery applications with ``make_durable()``, their tasks and workers
+``jobs``               declares a function as an operation or as a task, and runs it
+``staff``              people in the admin
+``pgbouncer``          pgbouncer, to be paused, killed and restarted
 ``processes``          the platform's processes: APIs, workers, dispatchers, the sandbox
 ``forks``              starts them as forks of ``fork_server``, which is much quicker
 ``crash``              kills or pauses a process at a named point of its code
@@ -21,7 +26,7 @@
 ``certificates``       self-signed TLS certificates
 ``admin_in_browser``   logs in to the admin in Chromium
 ``requirements``       writes the page that shows which test proves which requirement
-``imported_tests``     the check of ``make lint`` that no module imports a test file
+``imported_tests``     the check of ``make lint`` that no module imports a test file or a conftest
 ``suites``             the markers that choose between the quick, slow and release suites
 ``plugin``, ``skips``  pytest plugins: settings of the test run, and accepted skips
 =====================  ================================================================

@@ -1,6 +1,7 @@
-"""Fails if a module imports a test file: ``python -m tests.lab.imported_tests [DIRECTORY]``.
+"""Fails if a module imports a test file or a ``conftest``.
 
-``make lint`` runs it. import-linter can't, because it skips folders without an ``__init__.py``.
+``make lint`` runs ``python -m tests.lab.imported_tests [DIRECTORY]``. import-linter can't check
+this, because it skips folders without an ``__init__.py``.
 """
 
 import ast
@@ -32,7 +33,7 @@ def main(root=TREE):
         f"{path.relative_to(root)}:{line}: imports {name}"
         for path in python_files(root)
         for line, name in imports(path)
-        if any(part.startswith("test_") for part in name.split("."))
+        if any(part.startswith("test_") or part == "conftest" for part in name.split("."))
     ]
     if found:
         sys.exit("\n".join([*found, "Move what test files share into a plain module."]))

@@ -16,6 +16,7 @@ def write(path, code):
         ("import tests.test_a as a", 1, "tests.test_a"),
         ("from tests.test_a import fixture", 1, "tests.test_a.fixture"),
         ("from tests import lab, test_a", 1, "tests.test_a"),
+        ("from tests.a.conftest import fixture", 1, "tests.a.conftest.fixture"),
         ("from . import test_a", 1, "test_a"),
         ("def late():\n    import test_a", 2, "test_a"),
     ],
