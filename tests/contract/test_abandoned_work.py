@@ -15,6 +15,7 @@ from locks.leases import acquiring, deadlocks
 from operations import current_claim
 from operations.celery.tasks import coroutines
 from operations.running.attempts import abandoned, executors
+from tests.contract import feature
 from tests.contract.job_declarations import STEPS
 from tests.lab.scripted.models import Counter
 from tests.lab.waiting import PATIENCE, wait_until
@@ -106,11 +107,13 @@ def as_seen_by_clean_up(jobs, abandon):
     return seen
 
 
+@feature("Async code")
 @pytest.mark.parametrize("abandon", WAYS)
 def test_a_leftover_is_cancelled_and_cleans_up_under_the_lease_and_the_transaction(jobs, abandon):
     assert as_seen_by_clean_up(jobs, abandon) == [(["a"], 1)]
 
 
+@feature("Async code")
 def test_without_the_guard_it_outlives_the_attempt(jobs, monkeypatch):
     left = []
     monkeypatch.setattr(abandoned.Work, "_cancel", lambda _: 0)
@@ -124,6 +127,7 @@ def test_without_the_guard_it_outlives_the_attempt(jobs, monkeypatch):
     left[0].get_loop().call_soon_threadsafe(left[0].cancel)
 
 
+@feature("Async code")
 def test_a_clean_up_that_has_begun_is_not_cancelled_again(jobs):
     cleaned = []
 
@@ -141,6 +145,7 @@ def test_a_clean_up_that_has_begun_is_not_cancelled_again(jobs):
     assert cleaned == [0, 0, 0]
 
 
+@feature("Async code")
 @pytest.mark.parametrize("how", ["to_thread", "executor", "timeout"])
 def test_the_lease_lasts_until_an_abandoned_thread_has_ended(jobs, how):
     has_begun, has_left, seen = threading.Event(), threading.Event(), []
@@ -167,6 +172,7 @@ def test_the_lease_lasts_until_an_abandoned_thread_has_ended(jobs, how):
     assert (seen, held()) == ([["a"]], [])
 
 
+@feature("Async code")
 def test_the_wait_for_a_thread_has_an_end(jobs, monkeypatch, caplog):
     assert abandoned.PATIENCE == 300
     monkeypatch.setattr(abandoned, "PATIENCE", 0.05)
@@ -184,6 +190,7 @@ def test_the_wait_for_a_thread_has_an_end(jobs, monkeypatch, caplog):
     assert "abandoned_work_still_running" in [each.msg for each in caplog.records]
 
 
+@feature("Async code")
 def test_the_background_work_of_a_shared_client_outlives_the_call_that_began_it(jobs):
     may_end, background = threading.Event(), []
 
@@ -216,6 +223,7 @@ def test_the_background_work_of_a_shared_client_outlives_the_call_that_began_it(
     assert run(jobs, uses).state == "done"
 
 
+@feature("Async code")
 def test_the_gathered_steps_of_a_failed_attempt_finish_under_its_lease(jobs):
     has_begun, seen = asyncio.Event(), []
 
@@ -236,6 +244,7 @@ def test_the_gathered_steps_of_a_failed_attempt_finish_under_its_lease(jobs):
     assert (seen, [step.name for step in row.steps.all()]) == ([["a"]], ["book"])
 
 
+@feature("Async code")
 def test_the_busy_threads_of_one_attempt_stall_no_other(jobs):
     may_end, busy = threading.Event(), []
 
@@ -254,6 +263,7 @@ def test_the_busy_threads_of_one_attempt_stall_no_other(jobs):
         may_end.set()
 
 
+@feature("Async code")
 @pytest.mark.parametrize("in_steps", [False, True])
 def test_a_limit_in_a_plain_function_cancels_the_whole_coroutine(jobs, in_steps):
     all_queued, ran = threading.Event(), []
@@ -279,6 +289,7 @@ def test_a_limit_in_a_plain_function_cancels_the_whole_coroutine(jobs, in_steps)
     assert (ran, row.history.get().error_type) == ([0, 0], "SoftTimeLimitExceeded")
 
 
+@feature("Async code")
 def test_a_coroutine_can_catch_the_exit_of_a_plain_function(jobs):
     async def work():
         with suppress(SystemExit):
@@ -288,6 +299,7 @@ def test_a_coroutine_can_catch_the_exit_of_a_plain_function(jobs):
     assert (run(jobs, work).state, Counter.objects.count()) == ("done", 1)
 
 
+@feature("Async code")
 def test_a_release_does_not_queue_behind_a_plain_function_that_waits_for_it(jobs):
     def plain():
         with Lease("a", ttl=600, wait=PATIENCE):
@@ -319,6 +331,7 @@ def cross(jobs, wait):
     return together([partial(jobs.attempt, row) for row in rows])
 
 
+@feature("Async code")
 @pytest.mark.usefixtures("lease_backend")
 def test_one_of_two_deadlocked_helpers_gives_way(jobs):
     winner, loser = sorted(cross(jobs, PATIENCE), key=lambda row: row.state)
@@ -326,12 +339,14 @@ def test_one_of_two_deadlocked_helpers_gives_way(jobs):
     assert loser.history.get().details["undone_by"] == "deadlock"
 
 
+@feature("Async code")
 def test_without_the_transactions_name_a_wait_must_run_out(jobs, monkeypatch):
     monkeypatch.setattr(deadlocks, "with_transaction", lambda claim, _keeper: claim)
     errors = [each.error_type for row in cross(jobs, 0.5) for each in row.history.all()]
     assert "LeaseHeld" in errors
 
 
+@feature("Async code")
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_the_coroutines_of_one_transaction_are_no_deadlock(jobs, monkeypatch, is_guarded):
     reports, must_give_way = [], acquiring.Acquirer._must_give_way

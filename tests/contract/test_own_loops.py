@@ -11,6 +11,7 @@ from locks import Lease
 from operations import current_claim, operation
 from operations.models import DeadLetter, Operation
 from operations.running.attempts import own_loops
+from tests.contract import feature
 from tests.contract.job_declarations import STEPS, courier, open_breaker, retrying
 from tests.lab.scripted.models import Counter
 
@@ -115,6 +116,7 @@ def test_reads_work_and_the_job_writes_what_they_have_found(run_job):
     assert Counter.objects.get().value == 3
 
 
+@feature("Async code")
 def test_outside_a_transaction_it_may_write(jobs):
     @jobs.declare(**STEPS)
     def job():
@@ -131,6 +133,7 @@ def test_a_coroutine_on_a_kept_loop_may_write_after_the_job(run_job):
     assert Counter.objects.count() == 1
 
 
+@feature("Async code")
 @pytest.mark.parametrize("what", ["progress", "state", "lease", "breaker"])
 def test_sekalis_own_records_are_not_refused(jobs, locks, courier, caplog, what):
     def record(claim, task):

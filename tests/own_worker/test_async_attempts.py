@@ -62,5 +62,10 @@ def test_a_deadlock_of_two_helpers_ends_with_both_calls_done(shop):
     assert shop.evaluate(MODULE, "crossed()") == [["SUCCESS", None]] * 2
 
 
+def test_an_atomic_tasks_own_loop_may_read_but_not_write(shop):
+    assert shop.evaluate(MODULE, "in_own_loop()") == ["FAILURE", "RuntimeError", False]
+    assert [each for (each,) in shop.notes("own loop")] == [0]
+
+
 def test_aget_raises_for_a_chain_whose_first_task_was_revoked(shop):
     assert shop.evaluate(MODULE, "revoked_chain()") == "TaskRevokedError"

@@ -87,6 +87,17 @@ async def transfer(first, second):
     await book(second)
 
 
+@app.task(sekali={"atomic": True})
+def save_in_own_loop(name):
+    count = asyncio.run(Group.objects.filter(name=name).acount())
+    note("own loop", count)
+    asyncio.run(Group.objects.acreate(name=name))
+
+
+def in_own_loop():
+    return [*ending(save_in_own_loop.delay("own")), Group.objects.filter(name="own").exists()]
+
+
 def in_tenant():
     with connection.schema_editor() as editor:
         editor.create_model(Client)
