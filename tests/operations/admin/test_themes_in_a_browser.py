@@ -110,3 +110,14 @@ def test_only_links_in_text_are_underlined(visit, durable_app, tmp_path):
         expect(page.locator(".canvas-picture a").first).to_have_css(LINE, "none")
         page.goto(f"{site}{ADMIN}/operation/?kind=celery:shop.part")
         expect(page.locator("a.chip")).to_have_css(LINE, "none")
+
+
+def test_only_the_overviews_button_is_pushed_to_the_right(visit, durable_app):
+    """The buttons in the heading of a canvas need their margins to stay apart."""
+    tasks = Tasks(durable_app)
+    (tasks.part.s("a") | tasks.body.s()).delay()
+    with visit() as (page, site):
+        expect(page.get_by_role("link", name="Pause or resume")).to_have_css("margin-right", "0px")
+        page.goto(f"{site}{ADMIN}/operation/{Operation.objects.get().pk}/change/")
+        button = page.get_by_role("link", name="Cancel what remains")
+        expect(button).to_have_css("margin", "3px 6px 3px 0px")
