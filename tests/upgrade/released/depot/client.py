@@ -41,7 +41,12 @@ def leave_dead_letter():
     from depot.celery import ship
 
     row = Operation.objects.filter(pk=ship.apply_async(["dead", 3], queue="urgent").id)
-    attempt(row.get().pk)
+    if MINOR >= 19:  # ``execute()`` runs only operations
+        from operations.testing import drain
+
+        drain(raise_errors=False)
+    else:
+        attempt(row.get().pk)
     assert row.get().state == "dead"
 
 
