@@ -111,6 +111,6 @@ def test_asyncio_gives_a_future_the_callback_that_sekali_looks_for(combine, name
         ((callback, _context),) = future._callbacks
         assert callback.__qualname__ == name
         if combine is asyncio.gather:
-            assert inspect.getclosurevars(callback).nonlocals["outer"] is combined
+            assert abandoned._gathering(callback) is combined
 
     asyncio.run(look())
