@@ -114,6 +114,8 @@ def test_the_task_is_still_interrupted(child):
 def query_until_the_limit():
     def expire_during_the_query(thread):
         wait_until(lambda: other.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount)
+        # On a busy machine, the thread may still be sending, where psycopg can't cancel the query.
+        wait_until(lambda: sys._current_frames()[thread].f_code.co_name == "wait")
         signal.pthread_kill(thread, SIG_SOFT_TIMEOUT)
 
     with (
