@@ -184,7 +184,7 @@ def test_a_replacement_waits_where_a_call_from_delay_is_skipped(jobs):
     @leased("a", ttl=600, if_held="skip")
     def sync(self, page):
         if page == 1:
-            self.delay("sent")
+            self.delay(page)
             return self.replace(self.s(page + 1))
         return page
 

@@ -109,7 +109,8 @@ def test_a_queue_without_a_worker_is_named(mail_task, other):
     Operation.objects.update(not_before=Now() - HOUR)
     (finding,) = found("unserved queues")
     assert "the reports. A call has waited there for 6" in finding.problem
-    assert finding.action.endswith("--queues 'the reports'")
+    assert "worker --queues 'the reports' (" in finding.action
+    assert finding.action.endswith("calls move --from 'the reports' --to QUEUE)")
     assert metric("sekali_consumers") == {("celery",): 1, ("the reports",): 0}
     assert not any(map(queues.has_worker, Operation.objects.all()))
 
