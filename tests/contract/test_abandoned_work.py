@@ -316,19 +316,25 @@ def test_a_release_does_not_queue_behind_a_plain_function_that_waits_for_it(jobs
 
 def cross(jobs, wait):
     """Let two atomic calls take two leases in opposite orders, and return their rows."""
-    both = asyncio.Barrier(2)
+    both, has_begun = asyncio.Barrier(2), threading.Event()
 
     @leased("{name}", wait=wait)
     async def book(name): ...
 
     async def transfer(first: str, second: str):
         await book(first)
-        await both.wait()
+        has_begun.set()
+        await asyncio.wait_for(both.wait(), PATIENCE)
         await book(second)
 
+    def attempt_second():
+        # ``attempt()`` briefly locks all waiting rows, and the first claim would skip a locked one.
+        assert has_begun.wait(PATIENCE)
+        return jobs.attempt(second)
+
     job = declare(jobs, transfer, atomic=True)
-    rows = jobs.call(job, "a", "b"), jobs.call(job, "b", "a")
-    return together([partial(jobs.attempt, row) for row in rows])
+    first, second = jobs.call(job, "a", "b"), jobs.call(job, "b", "a")
+    return together([partial(jobs.attempt, first), attempt_second])
 
 
 @feature("Async code")
