@@ -210,7 +210,7 @@ async def late_atomic_awaited(claim, how: str):
     await sync_to_async(write)(claim, "before")
     try:
         await sync_to_async(be_busy_in_savepoint)(how)
-    except SoftTimeLimitExceeded:
+    except asyncio.CancelledError:
         await sync_to_async(write)(claim, "caught")
 
 
