@@ -1,4 +1,4 @@
-"""Holds a view inside its transaction, just before it saves a review or a product."""
+"""Holds a view inside its transaction, just before it saves a review or locks a product."""
 
 import time
 from contextlib import contextmanager
@@ -23,6 +23,17 @@ def pass_through(**_):
         ask = "SELECT pg_try_advisory_xact_lock_shared(%s, 0)"
         while not cursor.execute(ask, [_GATE]).fetchone()[0]:
             time.sleep(0.05)
+
+
+def hold_submissions(form_class):
+    initialize = form_class.__init__
+
+    def after_the_gate(form, data=None, *args, **kwargs):
+        if data is not None:
+            pass_through()
+        initialize(form, data, *args, **kwargs)
+
+    form_class.__init__ = after_the_gate
 
 
 class Gate:
