@@ -87,6 +87,8 @@ def test_the_set_ups_of_the_manual_are_silent(empty, page):
         empty.follow(*(["../README"] if page == "readme" else ["install", "guides/tasks"]))
         empty.set_up_celery()
     if page == "readme":  # what its text takes for granted
+        assert "Give your tasks [a time limit]" in read("../README")
+        empty.set("CELERY_TASK_SOFT_TIME_LIMIT = 600")
         empty.write("mysite/__init__.py", IMPORT)
         empty.write("shop/models.py", "Order = None")
         empty.write("shop/provider.py", "")
