@@ -5,11 +5,13 @@ import uuid
 from types import SimpleNamespace
 
 import pytest
+from redis import ConnectionError as RedisConnectionError
 
 from operations.celery.calls import plain_workers
 from operations.celery.calls.message import OWN
 from operations.celery.calls.publishing import Unconfirmed
 from operations.celery.main.message_copies import MessageCopies
+from operations.engine.broker import own_application
 
 
 @pytest.fixture
@@ -86,3 +88,27 @@ def test_a_rejected_message_is_gone(channel, redis):
     channel.basic_get("celery").reject()
     channel.close()
     assert not redis.exists("celery", "unacked")
+
+
+@pytest.mark.parametrize("how", ["ack", "reject", "requeue"])
+def test_a_lost_connection_takes_no_place_from_the_worker(channel, redis, broker, how):
+    """Otherwise a worker with two children would stop for good after two such errors."""
+    sent = json.loads(redis.rpop("celery"))
+    del sent["headers"][OWN]
+    redis.lpush("celery", json.dumps(sent))
+    channel.basic_qos(prefetch_count=1)
+    message = channel.basic_get("celery")
+    assert not channel.qos.can_consume()
+
+    broker.kill()
+    try:
+        with pytest.raises(RedisConnectionError):
+            getattr(message, how)()
+    finally:
+        broker.start()
+    assert channel.qos.can_consume()
+
+
+def test_a_worker_that_runs_only_operations_has_the_same_rules():
+    steps = own_application.get().steps["consumer"]
+    assert f"{MessageCopies.__module__}:{MessageCopies.__name__}" in steps
