@@ -24,7 +24,7 @@ from uuid_utils.compat import uuid7
 from operations.definitions import registry
 from operations.errors import ClaimLost
 from operations.formats.choices import OPEN, State
-from operations.models import Attempt, DeadLetter, IdempotencyRecord, Operation
+from operations.models import Attempt, DeadLetter, Heartbeat, IdempotencyRecord, Operation
 from operations.running.attempts.claim import Claim
 from operations.store.claiming import claims
 from operations.store.ended import dead_letters
@@ -166,6 +166,7 @@ class Life(RuleBasedStateMachine):
     def time_passes(self) -> None:
         """Longer than every delay and than the TTL of a claim."""
         Operation.objects.filter(state__in=OPEN).update(not_before=Now(), due_at=Now())
+        Heartbeat.objects.update(expires_at=Now())
 
     @rule(dies=DIES)
     def dispatch(self, dies: bool) -> None:
