@@ -21,7 +21,9 @@ pytestmark = pytest.mark.slow
 
 #: The start of a scene's first line, what may differ in that scene, and the reason in the words of
 #: ``CHANGELOG.md``. What differs is written as "step: path", and matched as a pattern.
-DIFFERENCES = []
+DIFFERENCES = [
+    ("sekali tasks list", r"unserved queues\.action$", "no longer follow a changed route"),
+]
 
 
 def test_a_changed_or_missing_member_is_a_difference_and_a_new_one_is_not():
