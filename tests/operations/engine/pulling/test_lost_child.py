@@ -36,8 +36,8 @@ def test_a_killed_child_is_rescued_by_its_worker(stack: Stack) -> None:
         assert Effect.objects.filter(operation_id=id).count() == 1
 
 
-DIE_TOGETHER = """
-import sys, psutil
+POOL = """
+import os, sys, psutil
 from celery.concurrency.asynpool import AsynPool
 from kombu.asynchronous import Hub
 from operations.celery.main import dead_children
@@ -48,10 +48,16 @@ def after_a_poll(condition):
 
 if sys.argv[1] == "True":
     dead_children.install()
-hub, pool = Hub(), AsynPool(8, threads=False)
+hub, pool = Hub(), AsynPool({size}, threads=False)
 try:
     pool.register_with_event_loop(hub)
-    after_a_poll(lambda: len(pool._fileno_to_inq) == 8)
+    after_a_poll(lambda: len(pool._fileno_to_inq) == {size})
+{story}
+finally:
+    for child in psutil.Process().children():
+        child.kill()
+"""
+DIE_TOGETHER = """
     old = psutil.Process().children()
     for child in old:
         child.kill()
@@ -59,17 +65,42 @@ try:
     after_a_poll(lambda: not any(child.is_running() for child in old))
     pool.register_with_event_loop(hub)  # as after each reconnection
     print(sum(child.is_alive() for child in pool._pool), "children")
-finally:
-    for child in psutil.Process().children():
-        child.kill()
 """
+DIE_BEFORE_A_TASK = """
+    (old,) = psutil.Process().children()
+    old.suspend()
+    wait_until(lambda: old.status() == "stopped")
+    job = pool.apply_async(os.getpid)
+    after_a_poll(lambda: job._write_to)
+
+    def create_after_other_threads(create=pool.create_process_queues):
+        os.pipe()  # takes the first two numbers of the old pipes, as new connections might
+        return create()
+
+    pool.create_process_queues = create_after_other_threads
+    old.kill()
+    after_a_poll(job.ready)
+    pool.register_with_event_loop(hub)
+    (new,) = pool._pool
+    print("reads the child's tasks:", new.inq._reader.fileno() in hub.readers)
+"""
+
+
+def run_pool(size, story, is_guarded):
+    command = [sys.executable, "-c", POOL.format(size=size, story=story), str(is_guarded)]
+    return subprocess.run(
+        command, cwd=TREE, capture_output=True, text=True, timeout=3 * PATIENCE, check=False
+    )
 
 
 @pytest.mark.parametrize("is_guarded", [True, False])
 def test_a_worker_can_reconnect_after_its_children_died_together(is_guarded):
-    command = [sys.executable, "-c", DIE_TOGETHER, str(is_guarded)]
-    done = subprocess.run(
-        command, cwd=TREE, capture_output=True, text=True, timeout=3 * PATIENCE, check=False
-    )
+    done = run_pool(8, DIE_TOGETHER, is_guarded)
     assert (done.stdout == "8 children\n") is is_guarded, done.stderr
     assert ("in _track_child_process" in done.stderr) is not is_guarded
+
+
+@pytest.mark.parametrize("is_guarded", [True, False])
+def test_a_worker_reads_no_wrong_pipe_after_a_child_died_before_its_task(is_guarded):
+    done = run_pool(1, DIE_BEFORE_A_TASK, is_guarded)
+    assert done.stdout == f"reads the child's tasks: {not is_guarded}\n", done.stderr
