@@ -31,7 +31,9 @@ def test_no_page_runs_a_query_per_row(client, monkeypatch):
             continue
         with CaptureQueriesContext(connection) as queries:
             assert client.get(f"/admin/operations/{page}").status_code == 200, page
-        most = 120 if page.startswith("overview") else 55 if re.search("q=|period", page) else 47
+        most = 120 if page.startswith("overview") else 55 if re.search("q=|period", page) else 44
+        if page == "kindcontrol/":  # it counts the backlog in a transaction of its own
+            most = 45
         assert len(queries) <= most, page
 
 
