@@ -13,11 +13,17 @@ pytestmark = pytest.mark.slow
 
 TESTS = """
 import os
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+import psycopg
 import pytest
 from celery import Celery
 from celery.contrib.testing.worker import start_worker
+from django.contrib.auth.models import Group
+from django.db import connection
 from operations.celery import make_durable
 from operations.models import Operation
+from tests.lab.waiting import wait_until
 
 app = Celery("shop", broker=os.environ["REDIS_URL"], backend=os.environ["REDIS_URL"])
 make_durable(app)
@@ -36,6 +42,22 @@ def test_with_the_database():
     assert greet.apply_async(["Ada"], countdown=0.1).get(timeout=60) == "Hello, Ada"
     assert Operation.objects.get().epoch
 
+@pytest.mark.django_db(transaction=True)
+def test_the_database_is_flushed_after_a_deadlock():
+    def lock_in_the_other_order():  # as a statement of the worker may
+        with suppress(psycopg.errors.DeadlockDetected), other:  # either side may lose
+            wait_until(lambda: other.execute("SELECT FROM pg_locks WHERE NOT granted").rowcount)
+            other.execute("LOCK auth_group IN ACCESS SHARE MODE")
+
+    Group.objects.create(name="red")
+    other = psycopg.connect(dbname=connection.settings_dict["NAME"])
+    other.execute("LOCK django_session IN ACCESS SHARE MODE")
+    with ThreadPoolExecutor() as threads:
+        locking = threads.submit(lock_in_the_other_order)
+        connection.ops.execute_sql_flush(["TRUNCATE auth_group, django_session CASCADE"])
+        locking.result()
+    assert not Group.objects.exists()
+
 def test_without_the_database():
     assert greet.delay("Bob").get(timeout=60) == "Hello, Bob"
 """
@@ -43,7 +65,7 @@ def test_without_the_database():
 
 @pytest.mark.in_ci("database")
 @pytest.mark.parametrize(
-    ("tests", "count"), [("database", 2), ("without", 1)], ids=["database", "without"]
+    ("tests", "count"), [("database", 3), ("without", 1)], ids=["database", "without"]
 )
 def test_its_calls_run_and_the_development_database_stays_empty(
     lab, postgres, broker, tmp_path, tests, count
@@ -57,6 +79,8 @@ def test_its_calls_run_and_the_development_database_stays_empty(
         host.manage("migrate")
         postgres.create("test_host_session")
         flags = ("--ds=shop.settings", "--nomigrations", "--reuse-db", "-p", "no:schemathesis")
-        assert f"{count} passed" in host.run("-m", "pytest", *flags, "-k", tests, "test_shop.py")
+        output = host.run("-m", "pytest", *flags, "-k", tests, "test_shop.py")
+        assert f"{count} passed" in output
+        assert "Exception in thread" not in output
         counts = "print(Node.objects.count(), Operation.objects.count())"
         assert host.shell(f"from operations.models import *; {counts}").strip() == "0 0"

@@ -5,6 +5,8 @@ from typing import Any
 from celery import bootsteps
 
 from operations.celery.caller import left_out
+from operations.celery.main import flushing
+from sekali.current_test import current_test
 
 #: Seconds between two checks whether a test has stored a call.
 _POLL = 0.1
@@ -20,6 +22,8 @@ class DatabaseStep(bootsteps.StartStopStep):
         raise NotImplementedError
 
     def start(self, parent: Any) -> None:
+        if current_test():
+            flushing.install()
         if left_out.are_queries_forbidden():
             self._begin_after_first_call(parent)
         else:

@@ -26,7 +26,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import NamedTuple
 
-from django.db import Error, connection
+from django.db import connection
 
 from operations.observability import claim_failures, logs, traces
 from operations.store.accepting import deployments
@@ -242,7 +242,8 @@ class Presence:
 
     def sign_off(self) -> None:
         """Mark this node as stopped, so that the next one takes over without waiting."""
-        with suppress(Error), deadline.within(1):
+        # A test suite may forbid queries by now, which raises no error of the database.
+        with suppress(Exception), deadline.within(1):
             execute(_SIGN_OFF, {"id": self.id})
 
     def record_tasks(self) -> None:
