@@ -184,7 +184,7 @@ class Command(VerbCommand):
         for log in stored_logs(operation):
             self.stdout.write(f"\n{log}:\n{quoted(local_log(log))}")
             if log.started_at in killed:
-                self.stdout.write("This attempt was killed, so its last lines may be missing.")
+                self.stdout.write("This attempt was interrupted, so its last lines may be missing.")
 
 
 def _refuse_more(text: str) -> None:
